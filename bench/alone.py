@@ -26,7 +26,7 @@ CACHE_KB: Final = 2000  # as a reader has
 
 def fill(connection: apsw.Connection, keys: int) -> None:
     """Put every key twice, in an order of its own."""
-    store.create(connection)
+    store.create_tables(connection)
     numbers, revision = list(range(keys)), store.FIRST_REVISION
     with connection:
         for version in (1, 2):
@@ -45,29 +45,29 @@ def pieces(connection: apsw.Connection) -> Iterator[int]:
     """Read the list in order, encoded as it leaves; yield the keys of each piece."""
     start = key(0)
     while True:
-        found = plain_rows.encode(
-            *(connection, start, store.FROM_KEY, store.EVERYTHING),
+        found = plain_rows.encode_range(
+            *(connection, start, store.OPEN_RANGE_END, store.UNBOUNDED_ID),
             limit=TOGETHER,
-            most_bytes=plain_rows.MOST_BYTES,
+            max_bytes=plain_rows.MAX_KEY_VALUE_BYTES,
         )
         assert found is not None
-        if not found.keys:
+        if not found.key_count:
             return
-        yield found.keys
-        start = found.last + b"\0"
+        yield found.key_count
+        start = found.last_key + b"\0"
 
 
 def history(connection: apsw.Connection) -> Iterator[int]:
     """Read every change in order, encoded for the checksum; yield how many each piece has."""
     start = 0
-    while start < store.EVERYTHING:
-        found = plain_rows.changes(
-            *(connection, start, store.EVERYTHING),
+    while start < store.UNBOUNDED_ID:
+        found = plain_rows.encode_rows_for_hash(
+            *(connection, start, store.UNBOUNDED_ID),
             limit=2 * TOGETHER,
-            most_bytes=plain_rows.MOST_BYTES,
+            max_bytes=plain_rows.MAX_KEY_VALUE_BYTES,
         )
         assert found is not None
-        yield found.rows
+        yield found.row_count
         start = found.next_id
 
 

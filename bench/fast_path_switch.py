@@ -27,7 +27,7 @@ from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.kv import compactor, plain_rows, ranges, service, store, validation
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import kv_pb2, rpc_pb2
-from dqlite_py.sql.short import ShortQueries
+from dqlite_py.sql.short import InlineQueryRunner
 from dqlite_py.watch import history
 
 
@@ -52,8 +52,8 @@ async def _general_write(run: Any, *_: object) -> Any:
 
 
 def _general_range(request: Any, view: Any) -> Any:
-    response, rows = ranges._answer(request, view)
-    response.kvs.extend(map(store.key_value, rows))
+    response, rows = ranges._select_rows(request, view)
+    response.kvs.extend(map(store.to_key_value, rows))
     return response
 
 
@@ -73,26 +73,28 @@ def _encode_with_protobuf(
 def _unbatched_range(
     self: KvService, request: rpc_pb2.RangeRequest, caller: Caller | None = None
 ) -> Awaitable[rpc_pb2.RangeResponse]:
-    validation.check_range(request)
-    return self._range(request, caller, None if request.serializable else self._replica.barrier())
+    validation.validate_range(request)
+    return self._range(
+        request, caller, None if request.serializable else self._replica.read_barrier()
+    )
 
 
 PATCHES = {
-    "http1": Patch(Http1Protocol, Http1Protocol._whole, _decline_async),
-    "grpc": Patch(H2Protocol, H2Protocol._answers_at_once, _decline),
-    "inline-query": Patch(ShortQueries, ShortQueries.takes, _decline),
+    "http1": Patch(Http1Protocol, Http1Protocol._try_fast_path, _decline_async),
+    "grpc": Patch(H2Protocol, H2Protocol._try_fast_path, _decline),
+    "inline-query": Patch(InlineQueryRunner, InlineQueryRunner.is_eligible, _decline),
     # The driver does not cache a query that depends on the connection's state.
-    "query-cache": Patch(session, session.asks_connection, lambda _sql: True),
-    "merged-inserts": Patch(inserts, inserts.merged, iter),
+    "query-cache": Patch(session, session.depends_on_connection_state, lambda _sql: True),
+    "merged-inserts": Patch(inserts, inserts.merge_inserts, iter),
     "point-reads": Patch(KvService, KvService.range, _unbatched_range),
-    "compare-and-put": Patch(service, service.as_update, _decline),
-    "bulk-range": Patch(plain_rows, plain_rows.encode, _decline),
-    "bulk-hash": Patch(plain_rows, plain_rows.changes, _decline),
-    "bulk-events": Patch(plain_rows, plain_rows.events, _decline),
-    "index-scan": Patch(compactor, compactor.has_scattered, _decline),
+    "compare-and-put": Patch(service, service.as_compare_and_put, _decline),
+    "bulk-range": Patch(plain_rows, plain_rows.encode_range, _decline),
+    "bulk-hash": Patch(plain_rows, plain_rows.encode_rows_for_hash, _decline),
+    "bulk-events": Patch(plain_rows, plain_rows.encode_watch_events, _decline),
+    "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
     "single-write": Patch(rqlite, rqlite.write_one, _general_write),
-    "single-key": Patch(ranges, ranges.execute, _general_range),
-    "key-value-encoding": Patch(history, history.pair, _encode_with_protobuf),
+    "single-key": Patch(ranges, ranges.execute_range, _general_range),
+    "key-value-encoding": Patch(history, history.encode_key_value, _encode_with_protobuf),
 }
 
 

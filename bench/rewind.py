@@ -227,10 +227,12 @@ def _encrypt_copy(bucket: BucketServer, scratch: Path) -> Path:
     outbox.mkdir()
     with closing(bucket.client()) as client:
         for name in _objects(bucket, PLAIN):
-            target = outbox / f"{name}{encryption.SUFFIX}"
+            target = outbox / f"{name}{encryption.ENCRYPTED_SUFFIX}"
             with closing(client.get_object(Bucket=BUCKET, Key=f"{PLAIN}/{name}")["Body"]) as body:
-                if name.endswith(archive.SUFFIX):  # this also writes the snapshot's sidecar
-                    archive.store_pieces(
+                if name.endswith(
+                    archive.SNAPSHOT_SUFFIX
+                ):  # this also writes the snapshot's sidecar
+                    archive.store_chunks(
                         str(target), body.iter_chunks(1 << 20), recipients=recipients
                     )
                 elif name.endswith(".changes"):

@@ -42,10 +42,10 @@ from bench import over_http
 from bench.report import cell, ratio_to_peer
 from bench.scenarios import FAILURES
 from dqlite_py.client import lines
-from dqlite_py.client.calls import CallWire
-from dqlite_py.client.connection import opened
-from dqlite_py.client.servers import Servers
-from dqlite_py.client.session import Session
+from dqlite_py.client.calls import GrpcTransport
+from dqlite_py.client.connection import open_connection
+from dqlite_py.client.servers import FailoverClient
+from dqlite_py.client.session import DriverSession
 from dqlite_py.client.settings import Settings
 from dqlite_py.http.h2 import frames
 from tests.kit.processes import Cluster, ServerProcess, addresses, eventually
@@ -400,7 +400,7 @@ def median_us(
 class Replayed:
     """A line that answers from memory what was asked on it before: the rest is the driver's own."""
 
-    def __init__(self, line: lines.Line) -> None:
+    def __init__(self, line: lines.ClientSocket) -> None:
         self._line = line
         self._answers: dict[bytes, bytes] = {}
         self._asked = self._stream_id = b""
@@ -410,7 +410,7 @@ class Replayed:
         if not self.replays:
             came = await self._line.read(timeout_s)
             if not self._answers:  # the greeting; nobody opens the window for what is not sent
-                came += frames.window_update(0, 1 << 30)
+                came += frames.encode_window_update(0, 1 << 30)
             self._answers[self._asked] = came
             return came
         if not timeout_s:
@@ -442,14 +442,14 @@ def driver_alone(url: str) -> dict[str, float]:
 
     def opened_as(**how: Any) -> Any:
         settings = Settings.parse(url, consistency="local", **how)
-        dial = lines.blocking_dial(lines.tls_context(settings))
+        dial = lines.blocking_dialer(lines.tls_context(settings))
 
         async def replaying(address: str, timeout_s: float, *, plain: bool = False) -> Any:
             dialled.append(Replayed(await dial(address, timeout_s, plain=plain)))
             return dialled[-1]
 
-        servers = Servers(settings, lambda at: CallWire(at, replaying, secure=False))
-        return opened(Session(settings, servers))
+        servers = FailoverClient(settings, lambda at: GrpcTransport(at, replaying, secure=False))
+        return open_connection(DriverSession(settings, servers))
 
     with closing(opened_as(autocommit=True)) as plain, closing(opened_as()) as of_orm:
         ask = partial(plain.execute, "SELECT value FROM item WHERE id = ?", (5,))

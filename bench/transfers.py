@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from bench.report import Result
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.transfer.kine_sqlite import INDEXES, TABLE
+from dqlite_py.transfer.kine_sqlite import CREATE_TABLE_SQL, INDEXES
 from tests.kit.etcd_client import EtcdClient, Refused
 from tests.kit.memory import forget_peak, peak_bytes
 from tests.kit.processes import Cluster, ServerProcess
@@ -48,7 +48,7 @@ def make_state_db(path: Path, size_bytes: int) -> None:
             yield number, f"/registry/pods/default/{number}", 1, 0, 0, 0, 0, value, b""
 
     with closing(sqlite3.connect(path)) as connection:
-        connection.execute(TABLE)
+        connection.execute(CREATE_TABLE_SQL)
         connection.executemany(f"INSERT INTO kine VALUES ({','.join('?' * 9)})", rows())
         for index in INDEXES:
             connection.execute(f"CREATE {index}")

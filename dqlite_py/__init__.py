@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from dqlite_py.embedded import Node as Node
 
 # Imported on first access, because every server imports this package and none needs the driver.
-DRIVER = {
+_DRIVER_EXPORTS = {
     "BINARY", "DATETIME", "NUMBER", "PARSE_COLNAMES", "PARSE_DECLTYPES", "ROWID", "STRING",
     "AsyncConnection", "AsyncCursor", "Binary",
     "Connection", "Cursor", "DataError", "DatabaseError", "Date", "DateFromTicks", "Error",
@@ -27,7 +27,7 @@ DRIVER = {
 
 
 def __getattr__(name: str) -> Any:
-    if name in DRIVER:
+    if name in _DRIVER_EXPORTS:
         return getattr(import_module("dqlite_py.client"), name)
     if name == "Node":
         return import_module("dqlite_py.embedded").Node

@@ -99,7 +99,7 @@ class DiskFull(DiskFailed):
         return f"cannot write {self.path}: the disk is full ({self.detail}). Free some space"
 
 
-def disk_failure(path: str, error: OSError) -> DiskFailed:
+def classify_disk_error(path: str, error: OSError) -> DiskFailed:
     """Return the error to raise for a write that the operating system has refused."""
     kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
     return kind(path=path, detail=str(error))

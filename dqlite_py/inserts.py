@@ -12,11 +12,11 @@ from typing import Final
 
 from dqlite_py import sqltext
 
-MERGED_CHARACTERS: Final = 64 << 10
+MAX_MERGED_CHARS: Final = 64 << 10
 
 # An INSERT whose rows have the same effect in one statement with others. Values that read a table
 # or the connection's counters do not qualify, because each must see the rows before it.
-_BLANK: Final = sqltext.BLANK
+_BLANK: Final = sqltext.SPACE_OR_COMMENT
 _QUOTED: Final = r"""(?>"(?>[^"]++|"")*+"|`(?>[^`]++|``)*+`|\[[^\]]*+\])"""
 _STRING: Final = r"'(?>[^']++|'')*+'"
 _NAME: Final = rf"(?>{_QUOTED}|{_STRING}|\w++)"
@@ -42,7 +42,7 @@ _INSERT: Final = re.compile(
 )
 
 
-def merged(statements: Iterable[str]) -> Iterator[str]:
+def merge_inserts(statements: Iterable[str]) -> Iterator[str]:
     """Merge consecutive INSERTs, and yield statements with the same effect provided that all
     succeed.
 
@@ -53,31 +53,31 @@ def merged(statements: Iterable[str]) -> Iterator[str]:
     series: list[re.Match[str]] = []
     characters = 0
     for sql in statements:
-        insert = _INSERT.fullmatch(sql) if len(sql) < MERGED_CHARACTERS else None
-        if series and (insert is None or _frame(insert) != _frame(series[0])):
-            yield from _ended(series)
+        insert = _INSERT.fullmatch(sql) if len(sql) < MAX_MERGED_CHARS else None
+        if series and (insert is None or _text_around_rows(insert) != _text_around_rows(series[0])):
+            yield from _flush_series(series)
             series, characters = [], 0
         if insert is None:
             yield sql
             continue
-        if characters > MERGED_CHARACTERS:
-            yield _joined(series)
+        if characters > MAX_MERGED_CHARS:
+            yield _join_rows(series)
             series, characters = [], 0
         series.append(insert)
         characters += len(sql)
-    yield from _ended(series)
+    yield from _flush_series(series)
 
 
-def _frame(insert: re.Match[str]) -> tuple[str, ...]:
+def _text_around_rows(insert: re.Match[str]) -> tuple[str, ...]:
     return insert.group("head", "upsert")
 
 
-def _ended(series: list[re.Match[str]]) -> Iterator[str]:
-    return map(_joined, filter(None, (series[:-1], series[-1:])))
+def _flush_series(series: list[re.Match[str]]) -> Iterator[str]:
+    return map(_join_rows, filter(None, (series[:-1], series[-1:])))
 
 
-def _joined(series: list[re.Match[str]]) -> str:
+def _join_rows(series: list[re.Match[str]]) -> str:
     if len(series) == 1:
         return series[0].string
-    head, upsert = _frame(series[0])
+    head, upsert = _text_around_rows(series[0])
     return f"{head} {','.join(insert['rows'] for insert in series)} {upsert};"

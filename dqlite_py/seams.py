@@ -43,14 +43,16 @@ class Clock(Protocol):
         """
 
 
-def until_next(now_s: float, every_s: float) -> float:
+def delay_to_next_multiple(now_s: float, interval_s: float) -> float:
     """Return the delay until the clock next shows a multiple of ``interval_s``.
 
     Periodic tasks that sleep this way wake the process together, and the wakeup is most of their
     cost.
     """
-    left_s = every_s - now_s % every_s
-    return left_s if left_s > every_s / 8 else left_s + every_s  # a timer may fire slightly early
+    left_s = interval_s - now_s % interval_s
+    return (
+        left_s if left_s > interval_s / 8 else left_s + interval_s
+    )  # a timer may fire slightly early
 
 
 class Worker(Protocol):
@@ -62,7 +64,7 @@ class Worker(Protocol):
         Jobs run one at a time, in order. Cancelling the future does not stop a queued job.
         """
 
-    def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Like ``run``, for a job of well under a millisecond that rarely waits for the disk.
 
         If all earlier jobs have finished and their futures are done, the job may run inline,
@@ -74,13 +76,13 @@ class Worker(Protocol):
         """Refuse further jobs; those already queued still run."""
 
 
-class Workers(Protocol):
+class WorkerFactory(Protocol):
     """Creates workers. In a real process, each worker is one thread."""
 
-    def serial(self, name: str) -> Worker:
+    def create_worker(self, name: str) -> Worker:
         """Return a new worker whose thread is called ``name``."""
 
-    def notify(self, callback: Callable[[], None]) -> None:
+    def call_on_loop(self, callback: Callable[[], None]) -> None:
         """Schedule ``callback`` on the event loop. Call this from inside a running job."""
 
 

@@ -21,8 +21,8 @@ TOKEN = re.compile(
 )
 # A group under a possessive quantifier must be atomic: before Python 3.11.5, an iteration that
 # fails halfway otherwise keeps the characters that it consumed.
-BLANK = r"(?>[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
-BLANKS = f"{BLANK}*+"
+SPACE_OR_COMMENT = r"(?>[\s\ufeff]++|--[^\n]*+|/\*.*?(?:\*/|\Z))"
+SPACES_AND_COMMENTS = f"{SPACE_OR_COMMENT}*+"
 # Everything before the next semicolon that is outside of comments and quotes, or before a quote or
 # comment that is not closed.
 BEFORE_SEMICOLON = re.compile(
@@ -31,43 +31,45 @@ BEFORE_SEMICOLON = re.compile(
     re.DOTALL,
 )
 _THROUGH_SEMICOLON = re.compile(f"{BEFORE_SEMICOLON.pattern};", re.DOTALL)
-TRIGGER = re.compile(
-    rf"{BLANKS}(?:explain{BLANK}++(?:query{BLANK}++plan{BLANK}++)?)?"
-    rf"create{BLANK}++(?:temp(?:orary)?{BLANK}++)?trigger\b",
+CREATE_TRIGGER = re.compile(
+    rf"{SPACES_AND_COMMENTS}(?:explain{SPACE_OR_COMMENT}++(?:query{SPACE_OR_COMMENT}++plan{SPACE_OR_COMMENT}++)?)?"
+    rf"create{SPACE_OR_COMMENT}++(?:temp(?:orary)?{SPACE_OR_COMMENT}++)?trigger\b",
     re.DOTALL | re.IGNORECASE,
 )
-TRIGGER_END = re.compile(rf"{BLANKS}end{BLANKS};", re.DOTALL | re.IGNORECASE)
-_EMPTY = re.compile(rf"{BLANKS};?", re.DOTALL)
+TRIGGER_END = re.compile(
+    rf"{SPACES_AND_COMMENTS}end{SPACES_AND_COMMENTS};", re.DOTALL | re.IGNORECASE
+)
+_EMPTY = re.compile(rf"{SPACES_AND_COMMENTS};?", re.DOTALL)
 _ASCII_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 QUOTED_OR_COMMENT = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|--[^\n]*+|/\*.*?(?:\*/|\Z)"""
 _PLAIN_VERB = re.compile(r"\s*+(?!with\b|rollback\b)(\w+)", re.IGNORECASE)
-READS = {"SELECT", "VALUES", "EXPLAIN"}
-AFTER_WITH = READS | {"INSERT", "REPLACE", "UPDATE", "DELETE"}
-_ON = {"1", "on", "yes", "true"}
+READ_VERBS = {"SELECT", "VALUES", "EXPLAIN"}
+VERBS_AFTER_WITH = READ_VERBS | {"INSERT", "REPLACE", "UPDATE", "DELETE"}
+_TRUE_VALUES = {"1", "on", "yes", "true"}
 # Everything up to the next parenthesis, except for pairs that contain no other.
 _FLAT = rf"""[^()'"`\[/-]++|{QUOTED_OR_COMMENT}|[/-]"""
 _UNTIL_PARENTHESIS = re.compile(rf"(?>{_FLAT}|\((?>{_FLAT})*+\))*+", re.DOTALL)
 
 T = TypeVar("T")
-KNOWN_MAX = 256
-KNOWN_CHARACTERS_MAX = 4096  # longer texts are not cached: a dump has rows of megabytes
+MAX_CACHED_STATEMENTS = 256
+MAX_CACHED_SQL_CHARS = 4096  # longer texts are not cached: a dump has rows of megabytes
 
 
 def statement_pattern(pattern: str) -> re.Pattern[str]:
     """Compile a case-insensitive pattern that first skips leading white space and comments."""
-    return re.compile(f"{BLANKS}(?:{pattern})", re.IGNORECASE | re.DOTALL)
+    return re.compile(f"{SPACES_AND_COMMENTS}(?:{pattern})", re.IGNORECASE | re.DOTALL)
 
 
-def folded(name: str) -> str:
+def fold_case(name: str) -> str:
     """Return the form in which SQLite compares names: it ignores the case of ASCII letters only."""
     return name.translate(_ASCII_LOWER)
 
 
 def tokens(sql: str) -> Iterator[re.Match[str]]:
     """Yield a match for each token of ``sql``, except for white space and comments."""
-    for found in TOKEN.finditer(sql):
-        if not is_blank(found.group()):
-            yield found
+    for token in TOKEN.finditer(sql):
+        if not is_blank(token.group()):
+            yield token
 
 
 def is_blank(token: str) -> bool:
@@ -82,7 +84,7 @@ def statement_end(text: str, start: int = 0) -> int | None:
     trigger, as in sqlite3_complete().
     """
     part = _THROUGH_SEMICOLON.match(text, start)
-    if part is not None and TRIGGER.match(text, start):
+    if part is not None and CREATE_TRIGGER.match(text, start):
         while part is not None and not TRIGGER_END.match(text, part.start()):
             part = _THROUGH_SEMICOLON.match(text, part.end())
     return None if part is None else part.end()
@@ -93,7 +95,7 @@ def is_empty(sql: str) -> bool:
     return _EMPTY.fullmatch(sql) is not None
 
 
-def split(script: str) -> Iterator[str]:
+def split_statements(script: str) -> Iterator[str]:
     """Yield each statement of ``script`` with its semicolon; the last may lack it."""
     start = 0
     while start < len(script):
@@ -103,35 +105,35 @@ def split(script: str) -> Iterator[str]:
         start = end
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     """Return a table, column or other name as a double-quoted SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def is_complete(text: str) -> bool:
     """Return whether ``text`` ends with a complete statement, so that a shell can send it."""
-    statements = list(split(text))
+    statements = list(split_statements(text))
     return not statements or statement_end(statements[-1]) is not None
 
 
-def remembered(tell: Callable[[str], T]) -> Callable[[str], T]:
+def cache_by_sql(analyze: Callable[[str], T]) -> Callable[[str], T]:
     """Decorate a function of SQL text with an LRU cache that skips very long texts."""
-    known = lru_cache(KNOWN_MAX)(tell)
+    cached = lru_cache(MAX_CACHED_STATEMENTS)(analyze)
 
-    @wraps(tell)
-    def told(sql: str) -> T:
-        return known(sql) if len(sql) <= KNOWN_CHARACTERS_MAX else tell(sql)
+    @wraps(analyze)
+    def wrapper(sql: str) -> T:
+        return cached(sql) if len(sql) <= MAX_CACHED_SQL_CHARS else analyze(sql)
 
-    return told
+    return wrapper
 
 
 def token_texts(sql: str) -> Iterator[str]:
     """Return the text of each token of ``sql``, except for white space and comments."""
-    return (found.group() for found in tokens(sql))
+    return (token.group() for token in tokens(sql))
 
 
-@remembered
-def verb(sql: str) -> str:
+@cache_by_sql
+def statement_verb(sql: str) -> str:
     """Return the keyword that gives a statement's type, in upper case; empty if there is none.
 
     After WITH, this is the keyword of the main statement. "ROLLBACK TO" counts as a verb of its
@@ -142,7 +144,7 @@ def verb(sql: str) -> str:
     words = token_texts(sql)
     first = next((word for word in words if word != ";"), "").upper()
     if first == "WITH":
-        return next((word for word in _outer_words(sql) if word in AFTER_WITH), first)
+        return next((word for word in _outer_words(sql) if word in VERBS_AFTER_WITH), first)
     if first == "ROLLBACK" and "TO" in map(str.upper, words):
         return "ROLLBACK TO"
     return first
@@ -166,13 +168,13 @@ def first_word(sql: str) -> str:
     return "" if first is None else first.group().upper()
 
 
-def is_on(value: str) -> bool:
+def is_pragma_on(value: str) -> bool:
     """Return whether a pragma's value, given in lower case, means true."""
-    return value in _ON or (value.isdecimal() and int(value) != 0)
+    return value in _TRUE_VALUES or (value.isdecimal() and int(value) != 0)
 
 
-@remembered
-def parted(sql: str) -> tuple[str, str | None]:
+@cache_by_sql
+def parse_pragma(sql: str) -> tuple[str, str | None]:
     """Return the name of a PRAGMA and its value (None if it has none), both in lower case."""
     words = [word.lower() for word in token_texts(sql) if word != ";"][1:]
     if words[1:2] == ["."]:  # skip the schema name

@@ -12,16 +12,18 @@ from typing import Final, Literal, NamedTuple
 
 from dqlite_py import sqltext
 
-Verb = Literal["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"]
+ControlVerb = Literal["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"]
 
-_CONTROL_WORDS_MAX: Final = 8
-MAY_CONTROL: Final = sqltext.statement_pattern(r"(?:begin|commit|end|rollback|savepoint|release)\b")
+_MAX_CONTROL_WORDS: Final = 8
+TRANSACTION_CONTROL_START: Final = sqltext.statement_pattern(
+    r"(?:begin|commit|end|rollback|savepoint|release)\b"
+)
 # To SQLite, a dollar sign and every character beyond ASCII are parts of a word.
 _WORD: Final = r"[\w$\x80-\U0010ffff]"
 # The grammar applies to a statement's tokens, joined by NUL.
 _NAME: Final = rf"""(?:(?![0-9$]){_WORD}+|"[^\0]*"|'[^\0]*'|`[^\0]*`|\[[^\0]*\])"""
 _TRANSACTION: Final = rf"(?:\0transaction(?:\0(?!to\b){_NAME})?)?"
-_SYNTAX: Final[dict[Verb, str]] = {
+_SYNTAX: Final[dict[ControlVerb, str]] = {
     "BEGIN": rf"begin(?:\0(?:deferred|immediate|exclusive))?{_TRANSACTION}()",
     "COMMIT": rf"(?:commit|end){_TRANSACTION}()",
     "ROLLBACK": rf"rollback{_TRANSACTION}()",
@@ -36,20 +38,20 @@ TOKEN: Final = re.compile(
 )
 
 
-class Control(NamedTuple):
+class TransactionControl(NamedTuple):
     """A statement that begins or ends a transaction or a savepoint."""
 
-    verb: Verb
+    verb: ControlVerb
     savepoint: str  # without quotes; empty if the statement names none
 
     @property
-    def key(self) -> str:
+    def savepoint_key(self) -> str:
         """The savepoint's name in the case-insensitive form by which SQLite looks it up."""
-        return sqltext.folded(self.savepoint)
+        return sqltext.fold_case(self.savepoint)
 
-    def apply_to(self, savepoints: list[str]) -> None:
+    def update_savepoints(self, savepoints: list[str]) -> None:
         """Update the keys of the open savepoints, oldest first, after this statement succeeded."""
-        key = self.key
+        key = self.savepoint_key
         if self.verb == "SAVEPOINT":
             savepoints.append(key)
             return
@@ -59,20 +61,20 @@ class Control(NamedTuple):
                 return
 
 
-def control_of(sql: str) -> Control | None:
+def parse_transaction_control(sql: str) -> TransactionControl | None:
     """Parse transaction control. Returns None for other statements and for syntax errors."""
-    if not MAY_CONTROL.match(sql):
+    if not TRANSACTION_CONTROL_START.match(sql):
         return None
     tokens = (token.group() for token in TOKEN.finditer(sql))
     words = (token for token in tokens if not sqltext.is_blank(token))
-    text = "\0".join(islice(words, _CONTROL_WORDS_MAX)).removesuffix("\0;")
+    text = "\0".join(islice(words, _MAX_CONTROL_WORDS)).removesuffix("\0;")
     for verb, grammar in _GRAMMAR.items():
         if parsed := grammar.fullmatch(text):
-            return Control(verb, _unquoted(parsed[1]))
+            return TransactionControl(verb, _unquote(parsed[1]))
     return None
 
 
-def _unquoted(name: str) -> str:
+def _unquote(name: str) -> str:
     if name.startswith(("'", '"', "`")):
         return name[1:-1].replace(name[0] * 2, name[0])
     return name[1:-1] if name.startswith("[") else name

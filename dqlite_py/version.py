@@ -15,67 +15,67 @@ from typing import Final
 
 RELEASE: Final = "0.1.0"
 COMMIT_LENGTH: Final = 7
-SOURCE: Final = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
-PROJECT: Final = 'name = "dqlite_py"'
+SOURCE_ROOT: Final = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
+PROJECT_NAME_LINE: Final = 'name = "dqlite_py"'
 
 
-def of_source(root: str | os.PathLike[str] = SOURCE) -> str:
+def source_version(root: str | os.PathLike[str] = SOURCE_ROOT) -> str:
     """Return the version of the source tree ``root``, with the commit if it is a Git checkout."""
-    commit = _commit(root)
+    commit = _head_commit(root)
     return f"{RELEASE}+g{commit[:COMMIT_LENGTH]}" if commit else RELEASE
 
 
-def _commit(root: str | os.PathLike[str]) -> str:
+def _head_commit(root: str | os.PathLike[str]) -> str:
     """Return the commit checked out in ``root``; empty if it is not a checkout of this project.
 
     This reads Git's files directly, because Git may be missing and refuses to read another user's
     repository.
     """
     try:
-        if PROJECT not in _text(root, "pyproject.toml"):
+        if PROJECT_NAME_LINE not in _read_text(root, "pyproject.toml"):
             return ""
         git = os.path.join(root, ".git")
         if os.path.isfile(git):  # a linked worktree
-            git = os.path.join(root, _text(git).removeprefix("gitdir:").strip())
+            git = os.path.join(root, _read_text(git).removeprefix("gitdir:").strip())
         shared = os.path.join(git, "commondir")
-        common = os.path.join(git, _text(shared)) if os.path.exists(shared) else git
-        head = _text(git, "HEAD")
+        common = os.path.join(git, _read_text(shared)) if os.path.exists(shared) else git
+        head = _read_text(git, "HEAD")
         if not head.startswith("ref:"):
             return head
         name = head.removeprefix("ref:").strip()
         if os.path.exists(os.path.join(common, name)):
-            return _text(common, name)
-        packed = _text(common, "packed-refs").splitlines()
+            return _read_text(common, name)
+        packed = _read_text(common, "packed-refs").splitlines()
         return next((line.split()[0] for line in packed if line.endswith(f" {name}")), "")
     except OSError:  # an installed package, or a source archive
         return ""
 
 
-def _text(*path: str | os.PathLike[str]) -> str:
+def _read_text(*path: str | os.PathLike[str]) -> str:
     with open(os.path.join(*path), encoding="utf-8") as file:
         return file.read().strip()
 
 
-def _running() -> str:
+def _running_version() -> str:
     """Return the running code's version, preferring the checkout to the installation record."""
-    found = of_source()
-    return installed(SOURCE) if found == RELEASE else found
+    version = source_version()
+    return installed_version(SOURCE_ROOT) if version == RELEASE else version
 
 
-def installed(folder: str | os.PathLike[str]) -> str:
+def installed_version(directory: str | os.PathLike[str]) -> str:
     """Return the version of the package installed in ``directory``, from its .dist-info name.
 
     ``importlib.metadata`` would give the same result, but add a tenth to the start time.
     """
     try:
-        records = [one for one in os.listdir(folder) if one.endswith(".dist-info")]
+        records = [one for one in os.listdir(directory) if one.endswith(".dist-info")]
     except OSError:  # bundled into another program, as by PyInstaller
         return RELEASE
     own = next((one for one in records if one.startswith("dqlite_py-")), "")
     return own.removeprefix("dqlite_py-").removesuffix(".dist-info") or RELEASE
 
 
-PRODUCT_VERSION: Final = _running()
+PRODUCT_VERSION: Final = _running_version()
 
 SERVER_VERSION = "3.6.14"
 CLUSTER_VERSION = "3.6.0"

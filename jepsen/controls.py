@@ -64,12 +64,12 @@ def _stale_reads() -> None:
 def _answer_before_commit() -> None:
     pipeline = _class("dqlite_py.replica.pipeline", "Pipeline")
     give = _class("dqlite_py.replica.pipeline", "give")
-    proposed = pipeline._proposed
+    proposed = pipeline._on_proposed
 
     def eager(self: Any, number: int, taken: Any, outcome: Any, *more: Any) -> None:
         proposed(self, number, taken, outcome, *more)
         for request, value in zip(taken, outcome.results if taken else [], strict=True):
-            give(request.answer, value)
+            give(request.promise, value)
 
     _put(pipeline, _proposed=eager)
 
@@ -104,7 +104,7 @@ def _lost_unsynced_write() -> None:
 
 def _reordered_watch() -> None:
     outbox = _class("dqlite_py.watch.stream", "Outbox")
-    offer = outbox.offer
+    offer = outbox.try_put
     held: dict[int, list[bytes]] = {}
     count = [0]
 
@@ -123,7 +123,7 @@ def _reordered_watch() -> None:
 
 def _lease_kept() -> None:
     lessor = _class("dqlite_py.lease.lessor", "Lessor")
-    due = lessor.due
+    due = lessor.take_expired
 
     def late(self: Any, now_s: float, limit: int) -> Any:
         return due(self, now_s - LEASE_LATE_S, limit)
@@ -157,7 +157,7 @@ def _lock_for_everybody() -> None:
 
 def _late_revocation() -> None:
     book = _class("dqlite_py.auth.book", "AuthBook")
-    applied = book.applied
+    applied = book.on_applied
 
     def late(self: Any, version: bytes) -> None:
         asyncio.get_running_loop().call_later(RIGHTS_LATE_S, applied, self, version)
@@ -224,7 +224,7 @@ def _forgetful_reset() -> None:
     resets: Any = importlib.import_module("dqlite_py.cluster.reset")
     batch = _class("dqlite_py.journal.log_writer", "AppendBatch")
     writer = _class("dqlite_py.journal.log_writer", "LogWriter")
-    finish, check = resets._remove_others, writer._check
+    finish, check = resets._remove_others, writer._validate_append
 
     def forgetful(datadir: Any, disk: Any) -> None:
         storage, _ = resets._open(datadir, disk)
@@ -293,7 +293,7 @@ def _small_parts() -> None:
 def _torn_transactions() -> None:
     def at_once(self: Any, batch: Any) -> None:
         self._inject(batch, is_last=True)
-        self.batches_ahead += 1
+        self.staged_batches += 1
 
     _put(_class("dqlite_py.sqlite.database", "Database"), inject_ahead=at_once)
 

@@ -21,7 +21,7 @@ os.environ.setdefault("KIT_STARTS", "forked")
 # each module anyway, so automatic ones may be rare. The young generations keep their thresholds.
 gc.set_threshold(*gc.get_threshold()[:2], 500)
 
-from dqlite_py.system.log_fields import FieldsTold  # noqa: E402
+from dqlite_py.system.log_fields import InlineFieldsHandler  # noqa: E402
 from tests.kit import left_open, requirements  # noqa: E402
 
 STARTED_S = time.monotonic()
@@ -71,5 +71,5 @@ def _log_records_stay_as_they_are() -> Iterator[None]:
     yield
     logger = logging.getLogger("dqlite_py")
     for handler in logger.handlers[:]:
-        if isinstance(handler, FieldsTold):
+        if isinstance(handler, InlineFieldsHandler):
             logger.removeHandler(handler)

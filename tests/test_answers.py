@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.answers import Promise
 
 
 def test_the_callback_is_called_at_once_and_the_steps_run_when_asked() -> None:
     order: list[str] = []
-    answer: Answer[int] = Answer()
+    answer: Promise[int] = Promise()
     done = answer.then(lambda value: order.append("first") or value + 1)
     done = done.then(lambda value: order.append("second") or value * 10)
     answer.add_done_callback(lambda one: order.append("told"))
@@ -24,7 +24,7 @@ def test_the_callback_is_called_at_once_and_the_steps_run_when_asked() -> None:
 
 
 def test_the_callback_of_an_answer_that_is_there_is_called_at_once() -> None:
-    answer: Answer[int] = Answer()
+    answer: Promise[int] = Promise()
     answer.set_result(1)
     told: list[Any] = []
     answer.add_done_callback(told.append)
@@ -38,7 +38,7 @@ def test_what_a_step_raises_is_the_error_however_often_it_is_asked_for() -> None
         runs.append(value)
         raise ValueError("no")
 
-    answer: Answer[int] = Answer()
+    answer: Promise[int] = Promise()
     answer.then(step)
     answer.set_result(1)
     for _ in range(2):
@@ -50,7 +50,7 @@ def test_what_a_step_raises_is_the_error_however_often_it_is_asked_for() -> None
 @pytest.mark.parametrize("given_before", [True, False])
 def test_an_answer_can_be_awaited(given_before: bool) -> None:
     async def main() -> int:
-        answer: Answer[int] = Answer()
+        answer: Promise[int] = Promise()
         if given_before:
             answer.set_result(1)
         else:
@@ -66,10 +66,10 @@ def test_who_awaits_gets_the_second_attempt_after_the_errors_it_is_for() -> None
         return 5
 
     async def main(error: Exception) -> tuple[bool, int]:
-        answer: Answer[int] = Answer()
-        answer.otherwise((KeyError,), again)
+        answer: Promise[int] = Promise()
+        answer.retry_on((KeyError,), again)
         answer.set_exception(error)
-        return answer.goes_on, await answer.then(lambda value: value + 1)
+        return answer.needs_retry, await answer.then(lambda value: value + 1)
 
     assert asyncio.run(main(KeyError())) == (True, 6)
     with pytest.raises(ValueError, match="other"):
@@ -77,8 +77,8 @@ def test_who_awaits_gets_the_second_attempt_after_the_errors_it_is_for() -> None
 
 
 def test_cancelling_who_waits_gives_the_request_up() -> None:
-    async def main() -> Answer[int]:
-        answer: Answer[int] = Answer()
+    async def main() -> Promise[int]:
+        answer: Promise[int] = Promise()
 
         async def wait() -> None:
             await answer
@@ -96,14 +96,14 @@ def test_cancelling_who_waits_gives_the_request_up() -> None:
 
 def test_giving_up_is_told_once_and_leaves_an_answer_as_it_is() -> None:
     told: list[Any] = []
-    answer: Answer[int] = Answer()
+    answer: Promise[int] = Promise()
     answer.add_done_callback(told.append)
     assert answer.cancel()
     assert not answer.cancel()
     assert len(told) == 1
     with pytest.raises(asyncio.CancelledError):
         answer.result()
-    other: Answer[int] = Answer()
+    other: Promise[int] = Promise()
     other.set_result(3)
     assert not other.cancel()
     assert (other.result(), other.cancelled(), other.exception()) == (3, False, None)

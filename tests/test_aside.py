@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from dqlite_py.loop.aside import Aside
+from dqlite_py.loop.aside import BoundedExecutor
 
 
 class Slow:
@@ -24,7 +24,7 @@ class Slow:
 
 def test_who_gives_up_leaves_no_room_for_another_thread() -> None:
     async def scene() -> None:
-        slow, aside = Slow(), Aside(2)
+        slow, aside = Slow(), BoundedExecutor(2)
         try:
             for _ in range(4):
                 asked = asyncio.create_task(aside.run(slow))
@@ -48,7 +48,7 @@ def test_what_work_raises_is_raised_and_frees_its_place() -> None:
         raise ValueError
 
     async def scene() -> None:
-        aside = Aside(1)
+        aside = BoundedExecutor(1)
         for _ in range(2):
             with pytest.raises(ValueError):
                 await aside.run(fail)

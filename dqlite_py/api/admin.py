@@ -9,18 +9,26 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from dqlite_py.api import backup_health
-from dqlite_py.api.routes import Access, Call, Route, Send, always, route, send_with_timeout
+from dqlite_py.api.routes import (
+    Access,
+    CallContext,
+    Route,
+    SendResponse,
+    always_on_learner,
+    make_route,
+    send_with_timeout,
+)
 from dqlite_py.backup.health import BackupHealth
-from dqlite_py.backup.saving import Saver
+from dqlite_py.backup.saving import SnapshotSaver
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.records import dataclass
 from dqlite_py.replica.replica import Replica
-from dqlite_py.system.tls.dates import Dated
+from dqlite_py.system.tls.dates import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
 # Matches the lines of PRAGMA integrity_check that are about an index.
-OF_INDEX: Final = re.compile(r"^(row \d+ missing from|wrong # of entries in) index ")
+INDEX_PROBLEM_PATTERN: Final = re.compile(r"^(row \d+ missing from|wrong # of entries in) index ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,90 +37,105 @@ class AdminHandlers:
 
     replica: Replica
     member_name: str
-    saver: Saver
+    saver: SnapshotSaver
     backups: BackupHealth
-    list_certificates: Callable[[], Iterable[Dated]]
+    list_certificates: Callable[[], Iterable[CertificateValidity]]
     # Returns the data of the status page; the argument allows details that only root may see.
     get_overview: Callable[[bool], Awaitable[dict[str, Any]]]
 
     def routes(self) -> list[Route]:
         """Return the routes of the service. Each works on a learner and without a quorum."""
         return [
-            route(f"/dqlite.v1.Admin/{name}", handler, access, learner_serves=always)
+            make_route(
+                f"/dqlite.v1.Admin/{name}", handler, access, allowed_on_learner=always_on_learner
+            )
             for name, handler, access in (
-                ("Describe", self._describe, Access.USER_HERE),
-                ("Overview", self._overview, Access.USER_HERE),
-                ("Check", self._check, Access.ROOT_HERE),
-                ("Snapshot", self._snapshot, Access.ROOT_HERE),
+                ("Describe", self._describe, Access.USER_LOCAL),
+                ("Overview", self._overview, Access.USER_LOCAL),
+                ("Check", self._check, Access.ROOT_LOCAL),
+                ("Snapshot", self._snapshot, Access.ROOT_LOCAL),
             )
         ]
 
-    async def _describe(self, _request: pb.DescribeRequest, call: Call) -> pb.DescribeResponse:
+    async def _describe(
+        self, _request: pb.DescribeRequest, call: CallContext
+    ) -> pb.DescribeResponse:
         """Return the state of this member for which etcd's Status has no fields."""
         replica = self.replica
         described = pb.DescribeResponse(
             version=PRODUCT_VERSION,
-            others=_others(replica),
+            others=_peer_messages(replica),
             files=[
                 pb.DatedFile(
-                    port=one.port,
-                    kind=one.kind,
-                    name=one.name,
-                    begins_s=one.begins_s,
-                    ends_s=one.ends_s,
+                    port=item.port,
+                    kind=item.kind,
+                    name=item.name,
+                    begins_s=item.not_before_s,
+                    ends_s=item.not_after_s,
                 )
-                for one in self.list_certificates()
+                for item in self.list_certificates()
             ],
-            standing_learners=[one.id for one in replica.members() if one.stays_learner],
+            standing_learners=[item.id for item in replica.members() if item.stays_learner],
             sqlite=replica.sqlite_versions().get(replica.member_id, ""),
             last_log_index=replica.status().last_index,
-            backup_destinations=backup_health.assess(self.backups, replica),
+            backup_destinations=backup_health.assess_backups(self.backups, replica),
             backup_clock_error=self.backups.clock_error,
-            disks=_disks(replica),
+            disks=_disk_messages(replica),
         )
         if call.is_restricted:
-            backup_health.redact(described)
+            backup_health.redact_backup_details(described)
         return described
 
-    async def _overview(self, _request: pb.OverviewRequest, call: Call) -> pb.OverviewResponse:
+    async def _overview(
+        self, _request: pb.OverviewRequest, call: CallContext
+    ) -> pb.OverviewResponse:
         """Return the data of the status page, for display in a terminal."""
         return pb.OverviewResponse(json=json.dumps(await self.get_overview(not call.is_restricted)))
 
-    async def _check(self, request: pb.CheckRequest, _call: Call) -> pb.CheckResponse:
+    async def _check(self, request: pb.CheckRequest, _call: CallContext) -> pb.CheckResponse:
         """Check the integrity of this member's database files, after a checkpoint if requested."""
         if request.checkpoint:
             await self.replica.checkpoint()
-        found = await self.replica.check_databases()
+        databases = await self.replica.check_databases()
         versions, leader_id = self.replica.sqlite_versions(), self.replica.leader_id
         # SQLite versions format numbers as text differently, so an index on such text can look
         # damaged to another version. Index problems count only with the leader's version.
-        wrote = versions.get(leader_id, "") in {"", versions.get(self.replica.member_id, "")}
+        has_leader_version = versions.get(leader_id, "") in {
+            "",
+            versions.get(self.replica.member_id, ""),
+        }
         return pb.CheckResponse(
             databases=[
                 pb.CheckedDatabase(
-                    name=one.name,
-                    integrity=[line for line in one.problems if wrote or not OF_INDEX.search(line)]
+                    name=database.name,
+                    integrity=[
+                        line
+                        for line in database.problems
+                        if has_leader_version or not INDEX_PROBLEM_PATTERN.search(line)
+                    ]
                     or ["ok"],
-                    sha256=one.sha256,
-                    base_index=one.base_index,
-                    page_count=one.page_count,
+                    sha256=database.sha256,
+                    base_index=database.base_index,
+                    page_count=database.page_count,
                 )
-                for one in found
+                for database in databases
             ],
             applied_index=self.replica.applied_index,
         )
 
-    async def _snapshot(self, _request: pb.SnapshotRequest, send: Send, _call: Call) -> None:
+    async def _snapshot(
+        self, _request: pb.SnapshotRequest, send: SendResponse, _call: CallContext
+    ) -> None:
         """Stream a snapshot of all databases. Raises NotRead if the client stalls."""
         await send(pb.SnapshotResponse(member=self.member_name))
-        async with aclosing(self.saver.pieces()) as chunks:
+        async with aclosing(self.saver.stream_snapshot()) as chunks:
             async for chunk in chunks:
                 for start in range(0, len(chunk), SNAPSHOT_CHUNK_BYTES):
                     data = chunk[start : start + SNAPSHOT_CHUNK_BYTES]
                     await send_with_timeout(send, pb.SnapshotResponse(data=data))
 
 
-def _disks(replica: Replica) -> list[pb.DiskSpace]:
+def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:
     return [
         pb.DiskSpace(
             member_id=member_id,
@@ -122,22 +145,25 @@ def _disks(replica: Replica) -> list[pb.DiskSpace]:
             sql_floor_bytes=report.floors.sql_bytes,
             keys_floor_bytes=report.floors.keys_bytes,
         )
-        for member_id, report in replica.disks().items()
+        for member_id, report in replica.space_reports().items()
     ]
 
 
-def _others(replica: Replica) -> list[pb.SeenMember]:
+def _peer_messages(replica: Replica) -> list[pb.SeenMember]:
     """Return the other members as this one sees them, ordered by id."""
-    versions, connected = replica.member_versions(), replica.figures.connected()
-    sqlite, timeouts_ms = replica.sqlite_versions(), replica.figures.timeouts_wanted_ms()
+    versions, connected = replica.member_versions(), replica.stats.connected_peers()
+    sqlite, timeouts_ms = (
+        replica.sqlite_versions(),
+        replica.stats.recommended_election_timeouts_ms(),
+    )
     return [
         pb.SeenMember(
-            id=one.id,
-            connected=one.id in connected,
-            version=versions.get(one.id, ""),
-            sqlite=sqlite.get(one.id, ""),
-            election_timeout_wanted_ms=timeouts_ms.get(one.id, 0),
+            id=member.id,
+            connected=member.id in connected,
+            version=versions.get(member.id, ""),
+            sqlite=sqlite.get(member.id, ""),
+            election_timeout_wanted_ms=timeouts_ms.get(member.id, 0),
         )
-        for one in replica.members()
-        if one.id != replica.member_id
+        for member in replica.members()
+        if member.id != replica.member_id
     ]

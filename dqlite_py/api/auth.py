@@ -6,30 +6,30 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, Call, Route, route
+from dqlite_py.api.routes import Access, CallContext, Route, make_route
 from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.state import Caller
 from dqlite_py.pb import rpc_pb2 as rpc
 
-AUTH = "/etcdserverpb.Auth/"
+AUTH_PATH_PREFIX = "/etcdserverpb.Auth/"
 _METHODS = [one.name for one in rpc.DESCRIPTOR.services_by_name["Auth"].methods]
 
 # Serves one request for a caller. Of the response header, only the revision is set.
-Work = Callable[[Any, Caller | None], Awaitable[Any]]
+AuthOperation = Callable[[Any, Caller | None], Awaitable[Any]]
 
 
 def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
     """Return the routes of the Auth service. The handlers raise the errors of ``service``."""
 
-    async def authenticate(request: rpc.AuthenticateRequest, call: Call) -> Any:
-        return headers.fill(await service.authenticate(request, call.client))
+    async def authenticate(request: rpc.AuthenticateRequest, call: CallContext) -> Any:
+        return headers.fill(await service.authenticate(request, call.client_address))
 
-    async def status(request: rpc.AuthStatusRequest, call: Call) -> rpc.AuthStatusResponse:
+    async def status(request: rpc.AuthStatusRequest, call: CallContext) -> rpc.AuthStatusResponse:
         # No login is required, but a token that is presented must be valid (etcd behaviour).
-        await service.caller(call.metadata, call.certificate_name)
+        await service.identify_caller(call.metadata, call.certificate_name)
         return headers.fill(await service.status(request))
 
-    special: dict[str, Work] = {
+    special: dict[str, AuthOperation] = {
         "UserAdd": service.user_add,
         "UserChangePassword": service.user_change_password,
         "UserGet": service.user_get,
@@ -38,13 +38,13 @@ def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
         "RoleList": service.role_list,
     }
     return [
-        route(AUTH + "AuthStatus", status, Access.ANYBODY),
-        route(AUTH + "Authenticate", authenticate, Access.ANYBODY),
+        make_route(AUTH_PATH_PREFIX + "AuthStatus", status, Access.PUBLIC),
+        make_route(AUTH_PATH_PREFIX + "Authenticate", authenticate, Access.PUBLIC),
         *(
-            route(
-                AUTH + method,
-                _answered(service, special.get(method, service.change), headers),
-                Access.JUDGED,
+            make_route(
+                AUTH_PATH_PREFIX + method,
+                _make_handler(service, special.get(method, service.apply_change), headers),
+                Access.SERVICE_AUTHORIZES,
             )
             for method in _METHODS
             if method not in {"AuthStatus", "Authenticate"}
@@ -52,15 +52,15 @@ def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
     ]
 
 
-def _answered(
-    service: AuthService, work: Work, headers: HeaderFiller
-) -> Callable[[Any, Call], Awaitable[Any]]:
-    async def handle(request: Any, call: Call) -> Any:
+def _make_handler(
+    service: AuthService, work: AuthOperation, headers: HeaderFiller
+) -> Callable[[Any, CallContext], Awaitable[Any]]:
+    async def handle(request: Any, call: CallContext) -> Any:
         if call.caller is not None:
             # The check for the role root ignores the caller's revision, so a token that was revoked
             # while this member lagged must be refused here.
-            await service.newest()
-            await service.caller(call.metadata, call.certificate_name)
+            await service.linearizable_state()
+            await service.identify_caller(call.metadata, call.certificate_name)
         return headers.fill(await work(request, call.caller))
 
     return handle

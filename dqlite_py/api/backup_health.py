@@ -14,7 +14,7 @@ from dqlite_py.pb.admin_pb2 import BackupDestination, DescribeResponse
 from dqlite_py.replica.replica import Replica
 
 # The settings that name the destinations, in the order of `BackupHealth.destinations`.
-SETTINGS: Final = ("snapshot-dir", "snapshot-mirror")
+DESTINATION_SETTINGS: Final = ("snapshot-dir", "snapshot-mirror")
 # A standby member takes over after about 1.5 intervals, and an election may precede that.
 ARCHIVE_GRACE_INTERVALS: Final = 3
 ARCHIVE_GRACE_S: Final = 30.0
@@ -23,18 +23,22 @@ SNAPSHOT_GRACE_S: Final = 120.0
 SNAPSHOT_GRACE_ATTEMPTS: Final = 3
 SLOW_SNAPSHOT_BYTES_PER_S: Final = 3 << 20
 MAX_TEXT_LENGTH: Final = 1000
-HIDDEN: Final = "reason not shown"
+REDACTED_ERROR: Final = "reason not shown"
 
 
-def assess(backups: BackupHealth, replica: Replica) -> list[BackupDestination]:
+def assess_backups(backups: BackupHealth, replica: Replica) -> list[BackupDestination]:
     """Return the current state of each backup destination of this member."""
     if not backups.destinations:
         return []
-    data_bytes = replica.db_size_bytes + sum(one.size_bytes for one in replica.databases.listed())
-    return assess_at(backups, data_bytes, time.time())
+    data_bytes = replica.db_size_bytes + sum(
+        one.size_bytes for one in replica.databases.list_databases()
+    )
+    return assess_backups_at(backups, data_bytes, time.time())
 
 
-def assess_at(backups: BackupHealth, data_bytes: int, now_unix_s: float) -> list[BackupDestination]:
+def assess_backups_at(
+    backups: BackupHealth, data_bytes: int, now_unix_s: float
+) -> list[BackupDestination]:
     """Return the state of each backup destination at the given time.
 
     ``data_bytes`` is the total size of the databases; a larger cluster gets more time for a
@@ -42,7 +46,7 @@ def assess_at(backups: BackupHealth, data_bytes: int, now_unix_s: float) -> list
     """
     return [
         _assess(setting, health, data_bytes, now_unix_s)
-        for setting, health in zip(SETTINGS, backups.destinations, strict=False)
+        for setting, health in zip(DESTINATION_SETTINGS, backups.destinations, strict=False)
     ]
 
 
@@ -50,18 +54,19 @@ def _assess(
     setting: str, health: DestinationHealth, data_bytes: int, now_unix_s: float
 ) -> BackupDestination:
     delay_s = max(now_unix_s - health.snapshot_due_unix_s, 0) if health.snapshot_due_unix_s else 0
-    attempt_s = max(health.snapshot_took_s, data_bytes / SLOW_SNAPSHOT_BYTES_PER_S)
-    lag_s = max(now_unix_s - health.archived_unix_s, 0) if health.archive_every_s else 0
+    attempt_s = max(health.snapshot_duration_s, data_bytes / SLOW_SNAPSHOT_BYTES_PER_S)
+    lag_s = max(now_unix_s - health.archived_unix_s, 0) if health.archive_interval_s else 0
     return BackupDestination(
         setting=setting,
-        place=_encodable(health.place),
+        place=_encodable(health.location),
         snapshot_unix_s=health.snapshot_unix_s,
         snapshot_delay_s=delay_s,
         snapshot_overdue=delay_s > SNAPSHOT_GRACE_ATTEMPTS * attempt_s + SNAPSHOT_GRACE_S,
         snapshot_error=_encodable(health.snapshot_error),
-        archive_interval_s=health.archive_every_s,
+        archive_interval_s=health.archive_interval_s,
         archive_lag_s=lag_s,
-        archive_overdue=lag_s > ARCHIVE_GRACE_INTERVALS * health.archive_every_s + ARCHIVE_GRACE_S,
+        archive_overdue=lag_s
+        > ARCHIVE_GRACE_INTERVALS * health.archive_interval_s + ARCHIVE_GRACE_S,
         archive_error=_encodable(health.archive_error),
         retention_error=_encodable(health.retention_error),
     )
@@ -72,10 +77,10 @@ def _encodable(text: str) -> str:
     return text[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
 
 
-def redact(described: DescribeResponse) -> None:
+def redact_backup_details(described: DescribeResponse) -> None:
     """Remove backup paths, bucket names and error texts, which only administrators may see."""
     for destination in described.backup_destinations:
         destination.place = ""
         for name in ("snapshot_error", "archive_error", "retention_error"):
             if getattr(destination, name):
-                setattr(destination, name, HIDDEN)
+                setattr(destination, name, REDACTED_ERROR)

@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from urllib.parse import urlsplit
 
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, Call, Route, route
+from dqlite_py.api.routes import Access, CallContext, Route, make_route
 from dqlite_py.errors import MemberBadUrls, MemberNotFound
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import Member, ReplicaPort
 
 
-class _ClusterCalls:
+class _ClusterHandlers:
     """Handlers of the Cluster service. Their responses carry no revision (etcd behaviour)."""
 
     def __init__(self, replica: ReplicaPort, headers: HeaderFiller) -> None:
@@ -20,36 +20,38 @@ class _ClusterCalls:
         self._headers = headers
 
     async def member_list(
-        self, request: rpc.MemberListRequest, _call: Call
+        self, request: rpc.MemberListRequest, _call: CallContext
     ) -> rpc.MemberListResponse:
         if request.linearizable:
-            await self._replica.barrier()
+            await self._replica.read_barrier()
         return self._headers.fill(rpc.MemberListResponse(members=self._members()))
 
-    async def member_add(self, request: rpc.MemberAddRequest, _call: Call) -> rpc.MemberAddResponse:
-        check_urls(request.peerURLs)
+    async def member_add(
+        self, request: rpc.MemberAddRequest, _call: CallContext
+    ) -> rpc.MemberAddResponse:
+        validate_peer_urls(request.peerURLs)
         added = await self._replica.add_member(list(request.peerURLs), is_learner=request.isLearner)
         members = self._replica.members()
         # Report the member as it is listed: a member added as a voter starts as a learner.
         member = next((one for one in members if one.id == added.id), added)
         response = rpc.MemberAddResponse(
-            member=member_message(member), members=[member_message(one) for one in members]
+            member=member_to_message(member), members=[member_to_message(one) for one in members]
         )
         return self._headers.fill(response)
 
     async def member_remove(
-        self, request: rpc.MemberRemoveRequest, _call: Call
+        self, request: rpc.MemberRemoveRequest, _call: CallContext
     ) -> rpc.MemberRemoveResponse:
         await self._replica.remove_member(request.ID)
         return self._headers.fill(rpc.MemberRemoveResponse(members=self._members()))
 
     async def member_update(
-        self, request: rpc.MemberUpdateRequest, _call: Call
+        self, request: rpc.MemberUpdateRequest, _call: CallContext
     ) -> rpc.MemberUpdateResponse:
         try:
-            check_urls(request.peerURLs)
+            validate_peer_urls(request.peerURLs)
         except MemberBadUrls:
-            await self._replica.barrier()
+            await self._replica.read_barrier()
             if all(member.id != request.ID for member in self._replica.members()):
                 raise MemberNotFound from None  # this error takes precedence (etcd behaviour)
             raise
@@ -57,13 +59,13 @@ class _ClusterCalls:
         return self._headers.fill(rpc.MemberUpdateResponse(members=self._members()))
 
     async def member_promote(
-        self, request: rpc.MemberPromoteRequest, _call: Call
+        self, request: rpc.MemberPromoteRequest, _call: CallContext
     ) -> rpc.MemberPromoteResponse:
         await self._replica.promote_member(request.ID)
         return self._headers.fill(rpc.MemberPromoteResponse(members=self._members()))
 
     def _members(self) -> list[rpc.Member]:
-        return [member_message(member) for member in self._replica.members()]
+        return [member_to_message(member) for member in self._replica.members()]
 
 
 def routes(replica: ReplicaPort, headers: HeaderFiller) -> list[Route]:
@@ -72,18 +74,18 @@ def routes(replica: ReplicaPort, headers: HeaderFiller) -> list[Route]:
     MemberAdd and MemberUpdate raise MemberBadUrls for malformed peer URLs. All other errors come
     from the replica.
     """
-    calls = _ClusterCalls(replica, headers)
+    handlers = _ClusterHandlers(replica, headers)
     path = "/etcdserverpb.Cluster/"
     return [
-        route(path + "MemberList", calls.member_list, Access.USER),
-        route(path + "MemberAdd", calls.member_add, Access.ROOT_UNJUDGED),
-        route(path + "MemberRemove", calls.member_remove, Access.ROOT_UNJUDGED),
-        route(path + "MemberUpdate", calls.member_update, Access.ROOT_UNJUDGED),
-        route(path + "MemberPromote", calls.member_promote, Access.ROOT_UNJUDGED),
+        make_route(path + "MemberList", handlers.member_list, Access.ANY_USER),
+        make_route(path + "MemberAdd", handlers.member_add, Access.ROOT_GATE_ONLY),
+        make_route(path + "MemberRemove", handlers.member_remove, Access.ROOT_GATE_ONLY),
+        make_route(path + "MemberUpdate", handlers.member_update, Access.ROOT_GATE_ONLY),
+        make_route(path + "MemberPromote", handlers.member_promote, Access.ROOT_GATE_ONLY),
     ]
 
 
-def member_message(member: Member) -> rpc.Member:
+def member_to_message(member: Member) -> rpc.Member:
     """Convert a member record to etcd's Member message."""
     return rpc.Member(
         ID=member.id,
@@ -95,7 +97,7 @@ def member_message(member: Member) -> rpc.Member:
     )
 
 
-def check_urls(urls: Iterable[str]) -> None:
+def validate_peer_urls(urls: Iterable[str]) -> None:
     """Raise MemberBadUrls unless there is at least one URL and each is scheme://host:port."""
     checked = list(urls)
     if not checked or not all(_is_peer_url(url) for url in checked):

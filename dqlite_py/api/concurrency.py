@@ -10,52 +10,72 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from dqlite_py.api.routes import Access, Call, Route, Send, each, route
-from dqlite_py.api.status import Code, status_of
-from dqlite_py.concurrency.elections import Elections
-from dqlite_py.concurrency.locks import Client, Line, Locks, See
+from dqlite_py.api.routes import (
+    Access,
+    CallContext,
+    Route,
+    SendResponse,
+    as_message_list,
+    make_route,
+)
+from dqlite_py.api.status import Code, grpc_status_of
+from dqlite_py.concurrency.elections import ElectionService
+from dqlite_py.concurrency.locks import KeyspaceClient, LockService, LockWaitQueue, WatchCallback
 from dqlite_py.errors import DqliteError
-from dqlite_py.http.grpc.messages import InPieces
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.messages import ChunkedMessage
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import rpc_pb2 as rpc
 
-LOCK = "/v3lockpb.Lock/"
-ELECTION = "/v3electionpb.Election/"
-REQUIRE_LEADER = "hasleader"
+LOCK_PATH_PREFIX = "/v3lockpb.Lock/"
+ELECTION_PATH_PREFIX = "/v3electionpb.Election/"
+REQUIRE_LEADER_KEY = "hasleader"
 
 # Errors that a client may retry, or must report, keep their code. etcd returns UNKNOWN with the
 # original text for all errors here, because they have passed through its in-process client.
-KEPT = frozenset((Code.UNAVAILABLE, Code.INTERNAL))
+PRESERVED_CODES = frozenset((Code.UNAVAILABLE, Code.INTERNAL))
 
-JUDGED_WITHIN = Access.ANYBODY
+AUTHORIZED_BY_INNER_CALLS = Access.PUBLIC
 
-Served = Mapping[str, Route]
-Handler = Callable[[Client, Any], Awaitable[Any]]
+RouteTable = Mapping[str, Route]
+Handler = Callable[[KeyspaceClient, Any], Awaitable[Any]]
 
 
-def routes(served: Served) -> list[Route]:
+def routes(route_table: RouteTable) -> list[Route]:
     """Return the Lock and Election routes, which call the routes in ``route_table``.
 
     Errors of those inner calls get the code UNKNOWN, unless it is UNAVAILABLE or INTERNAL.
     """
-    line = Line()
-    return [*_lock_routes(served, Locks(line)), *_election_routes(served, Elections(line))]
-
-
-def _lock_routes(served: Served, locks: Locks) -> list[Route]:
+    line = LockWaitQueue()
     return [
-        route(LOCK + "Lock", _asked(served, locks.lock), JUDGED_WITHIN),
-        route(LOCK + "Unlock", _asked(served, locks.unlock), JUDGED_WITHIN),
+        *_lock_routes(route_table, LockService(line)),
+        *_election_routes(route_table, ElectionService(line)),
     ]
 
 
-def _election_routes(served: Served, elections: Elections) -> list[Route]:
-    async def observe(request: election.LeaderRequest, send: Send, caller: Call) -> None:
+def _lock_routes(route_table: RouteTable, locks: LockService) -> list[Route]:
+    return [
+        make_route(
+            LOCK_PATH_PREFIX + "Lock",
+            _make_handler(route_table, locks.lock),
+            AUTHORIZED_BY_INNER_CALLS,
+        ),
+        make_route(
+            LOCK_PATH_PREFIX + "Unlock",
+            _make_handler(route_table, locks.unlock),
+            AUTHORIZED_BY_INNER_CALLS,
+        ),
+    ]
+
+
+def _election_routes(route_table: RouteTable, elections: ElectionService) -> list[Route]:
+    async def observe(
+        request: election.LeaderRequest, send: SendResponse, caller: CallContext
+    ) -> None:
         try:
-            await elections.observe(InsideClient(served, caller), request, send)
+            await elections.observe(InProcessClient(route_table, caller), request, send)
         except DqliteError as error:
-            raise _told(error) from error
+            raise _to_client_error(error) from error
 
     named: list[tuple[str, Any, Any, Handler]] = [
         ("Campaign", election.CampaignRequest, election.CampaignResponse, elections.campaign),
@@ -65,69 +85,81 @@ def _election_routes(served: Served, elections: Elections) -> list[Route]:
     ]
     return [
         *(
-            route(ELECTION + name, _asked(served, handler), JUDGED_WITHIN)
+            make_route(
+                ELECTION_PATH_PREFIX + name,
+                _make_handler(route_table, handler),
+                AUTHORIZED_BY_INNER_CALLS,
+            )
             for name, request, response, handler in named
         ),
-        route(ELECTION + "Observe", observe, JUDGED_WITHIN),
+        make_route(ELECTION_PATH_PREFIX + "Observe", observe, AUTHORIZED_BY_INNER_CALLS),
     ]
 
 
-def _asked(served: Served, handler: Handler) -> Callable[[Any, Call], Awaitable[Any]]:
-    async def call(request: Any, caller: Call) -> Any:
+def _make_handler(
+    route_table: RouteTable, handler: Handler
+) -> Callable[[Any, CallContext], Awaitable[Any]]:
+    async def call(request: Any, caller: CallContext) -> Any:
         try:
-            return await handler(InsideClient(served, caller), request)
+            return await handler(InProcessClient(route_table, caller), request)
         except DqliteError as error:
-            raise _told(error) from error
+            raise _to_client_error(error) from error
 
     return call
 
 
-def _told(error: DqliteError) -> Exception:
-    code, text = status_of(error)
-    return error if code in KEPT else Refused(Code.UNKNOWN, text)
+def _to_client_error(error: DqliteError) -> Exception:
+    code, text = grpc_status_of(error)
+    return error if code in PRESERVED_CODES else GrpcError(Code.UNKNOWN, text)
 
 
-class _Enough(Exception):
+class _StopWatch(Exception):
     """Raised to end an inner watch once it has seen the awaited event."""
 
 
-class InsideClient:
+class InProcessClient:
     """Calls this server's own routes with the credentials of one client.
 
     The ``hasleader`` metadata was checked when the outer call began and is not passed on. As in
     etcd, the inner watches of a waiting client therefore survive the loss of the leader.
     """
 
-    def __init__(self, served: Mapping[str, Route], caller: Call) -> None:
-        metadata = {k: v for k, v in caller.metadata.items() if k != REQUIRE_LEADER}
-        self._served = served
-        self._call = replace(caller, metadata=metadata, remaining_s=None, takes_flowing=False)
+    def __init__(self, route_table: Mapping[str, Route], caller: CallContext) -> None:
+        metadata = {k: v for k, v in caller.metadata.items() if k != REQUIRE_LEADER_KEY}
+        self._routes = route_table
+        self._call = replace(
+            caller, metadata=metadata, time_to_deadline_s=None, accepts_lazy_message=False
+        )
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
         """Read a range of keys."""
-        found: rpc.RangeResponse | InPieces = await self._ask("/etcdserverpb.KV/Range", request)
-        if isinstance(found, InPieces):  # a large response arrives encoded
-            return rpc.RangeResponse.FromString(b"".join(found))
-        return found
+        response: rpc.RangeResponse | ChunkedMessage = await self._invoke(
+            "/etcdserverpb.KV/Range", request
+        )
+        if isinstance(response, ChunkedMessage):  # a large response arrives encoded
+            return rpc.RangeResponse.FromString(b"".join(response))
+        return response
 
     async def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
         """Evaluate the comparisons, then atomically run the success or the failure operations."""
-        response: rpc.TxnResponse = await self._ask("/etcdserverpb.KV/Txn", request)
+        response: rpc.TxnResponse = await self._invoke("/etcdserverpb.KV/Txn", request)
         return response
 
     async def delete_range(self, request: rpc.DeleteRangeRequest) -> rpc.DeleteRangeResponse:
         """Delete a range of keys."""
-        response: rpc.DeleteRangeResponse = await self._ask("/etcdserverpb.KV/DeleteRange", request)
+        response: rpc.DeleteRangeResponse = await self._invoke(
+            "/etcdserverpb.KV/DeleteRange", request
+        )
         return response
 
     async def grant(self, request: rpc.LeaseGrantRequest) -> rpc.LeaseGrantResponse:
         """Create a lease."""
-        response: rpc.LeaseGrantResponse = await self._ask(
+        response: rpc.LeaseGrantResponse = await self._invoke(
             "/etcdserverpb.Lease/LeaseGrant", request
         )
         return response
 
-    async def watch(self, create: rpc.WatchCreateRequest, see: See) -> None:
+    async def watch(self, create: rpc.WatchCreateRequest, on_response: WatchCallback) -> None:
         """Watch until the callback returns true for a response.
 
         If the callback raises, the watch ends too.
@@ -137,15 +169,15 @@ class InsideClient:
             yield rpc.WatchRequest(create_request=create)
 
         async def send(message: Any) -> None:
-            for one in each(message):
-                data = one if type(one) is bytes else one.SerializeToString()
-                if await see(rpc.WatchResponse.FromString(data)):
-                    raise _Enough
+            for response in as_message_list(message):
+                data = response if type(response) is bytes else response.SerializeToString()
+                if await on_response(rpc.WatchResponse.FromString(data)):
+                    raise _StopWatch
 
         try:
-            await self._served["/etcdserverpb.Watch/Watch"].handler(requests(), send, self._call)
-        except _Enough:
+            await self._routes["/etcdserverpb.Watch/Watch"].handler(requests(), send, self._call)
+        except _StopWatch:
             return
 
-    async def _ask(self, path: str, request: Any) -> Any:
-        return await self._served[path].handler(request, self._call)
+    async def _invoke(self, path: str, request: Any) -> Any:
+        return await self._routes[path].handler(request, self._call)

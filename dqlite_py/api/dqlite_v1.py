@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from dqlite_py.api.routes import Access, Route, always, route
+from dqlite_py.api.routes import Access, Route, always_on_learner, make_route
 from dqlite_py.cluster.admission import JoinService
 
-JOIN = "/dqlite.v1.Join/"
+JOIN_PATH_PREFIX = "/dqlite.v1.Join/"
 
 
 def join_routes(service: JoinService) -> list[Route]:
     """Return the Join routes. A learner serves them too, because the leader makes the decision."""
     return [
-        route(
-            JOIN + "Challenge",
+        make_route(
+            JOIN_PATH_PREFIX + "Challenge",
             service.challenge,
-            Access.ANYBODY,  # a joiner proves that it knows the cluster token instead
-            learner_serves=always,
+            Access.PUBLIC,  # a joiner proves that it knows the cluster token instead
+            allowed_on_learner=always_on_learner,
         ),
-        route(JOIN + "Redeem", service.redeem, Access.ANYBODY, learner_serves=always),
+        make_route(
+            JOIN_PATH_PREFIX + "Redeem",
+            service.redeem,
+            Access.PUBLIC,
+            allowed_on_learner=always_on_learner,
+        ),
     ]

@@ -7,58 +7,64 @@ from typing import Final
 
 import msgpack
 
-from dqlite_py.api.routes import AsCaller, Call, Send, send_with_timeout
-from dqlite_py.api.status import status_of
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.api.routes import CallContext, RunAsCaller, SendResponse, send_with_timeout
+from dqlite_py.api.status import grpc_status_of
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.feed import SILENT_S, Event, Feeds, Follower, NotKept
+from dqlite_py.sql.feed import HEARTBEAT_INTERVAL_S, ChangeFeeds, FeedEvent, FeedReader, NotKept
 
-LEADER_CHECK_S: Final = 2.0  # how often an idle feed checks that its member still has a leader
+LEADER_CHECK_INTERVAL_S: Final = (
+    2.0  # how often an idle feed checks that its member still has a leader
+)
 
 
-class FeedCall:
+class ChangesHandler:
     """Handler of the Changes call."""
 
-    def __init__(self, feeds: Feeds, as_caller: AsCaller) -> None:
+    def __init__(self, feeds: ChangeFeeds, as_caller: RunAsCaller) -> None:
         self._feeds = feeds
         self._as_caller = as_caller
 
-    async def changes(self, request: pb.ChangesRequest, send: Send, call: Call) -> None:
+    async def stream_changes(
+        self, request: pb.ChangesRequest, send: SendResponse, call: CallContext
+    ) -> None:
         """Stream changes until the client disconnects.
 
         Raises NoLeader or RequestTimeout when this member cannot confirm that it is current, and
         NotRead when the client has not read for a minute. See ``Follower.read`` for the refusals.
         """
-        follower = self._feeds.follow(request.database, request.tables, request.since)
+        follower = self._feeds.open_reader(request.database, request.tables, request.since)
         try:
             while True:
                 # Before authentication, because a lagging member may not know the user yet.
                 await follower.catch_up()
                 await self._stream_interval(follower, send, call)
         except NotKept as error:
-            code, text = status_of(error)
-            raise Refused(code, f"{text}, then follow from {error.position}") from None
+            code, text = grpc_status_of(error)
+            raise GrpcError(code, f"{text}, then follow from {error.position}") from None
         finally:
             follower.close()
 
-    async def _stream_interval(self, follower: Follower, send: Send, call: Call) -> None:
+    async def _stream_interval(
+        self, follower: FeedReader, send: SendResponse, call: CallContext
+    ) -> None:
         """Send changes for ``SILENT_S``, or until this member loses its leader.
 
         The member has just caught up, so only the first read may result in a heartbeat.
         """
         replica, now_s = self._feeds.replica, asyncio.get_running_loop().time
-        end_s = now_s() + SILENT_S
-        events = await self._as_caller(call, follower.read) or [follower.here()]
+        end_s = now_s() + HEARTBEAT_INTERVAL_S
+        events = await self._as_caller(call, follower.read) or [follower.heartbeat()]
         while True:
             for event in events:
                 await send_with_timeout(send, _response(event))
             left_s = end_s - now_s()
             if left_s <= 0 or not replica.leader_id:
                 return
-            if events or await follower.news(min(left_s, LEADER_CHECK_S)):
+            if events or await follower.wait_for_change(min(left_s, LEADER_CHECK_INTERVAL_S)):
                 events = await self._as_caller(call, follower.read)
 
 
-def _response(event: Event) -> pb.ChangesResponse:
+def _response(event: FeedEvent) -> pb.ChangesResponse:
     packed = b"" if event.changes is None else msgpack.packb(event.changes)
     return pb.ChangesResponse(position=event.position, packed_changes=packed, more=event.more)

@@ -9,30 +9,36 @@ from collections.abc import Callable, Mapping
 from dataclasses import field
 
 from dqlite_py.api import backup_health
-from dqlite_py.api.calls import DEFRAGMENT, HASH, HASH_KV, SNAPSHOT, Calls
-from dqlite_py.api.gate import Gate
-from dqlite_py.api.pages import Pages
-from dqlite_py.api.serving import ClientServer
+from dqlite_py.api.calls import (
+    DEFRAGMENT_PATH,
+    HASH_KV_PATH,
+    HASH_PATH,
+    SNAPSHOT_PATH,
+    CallDispatcher,
+)
+from dqlite_py.api.gate import AccessGate
+from dqlite_py.api.pages import HealthPages
+from dqlite_py.api.serving import ClientPortServer
 from dqlite_py.api.status import Code
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.kv.compactor import CompactionTimes
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.lease.service import LeaseService, LeaseTimes
+from dqlite_py.kv.compactor import CompactionMetrics
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.lease.service import LeaseService, LeaseTtlMetrics
 from dqlite_py.metrics.durations import Histogram
-from dqlite_py.metrics.registry import Metrics, Values
+from dqlite_py.metrics.registry import MetricsRegistry, MetricValues
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.admin_pb2 import BackupDestination
 from dqlite_py.records import dataclass
-from dqlite_py.replica.contract import Status
-from dqlite_py.replica.figures import Figures
+from dqlite_py.replica.contract import ReplicaStatus
+from dqlite_py.replica.figures import ReplicaStats
 from dqlite_py.replica.replica import Replica
-from dqlite_py.system.tls.dates import REVOCATIONS, CertificateDates
+from dqlite_py.system.tls.dates import CRL, ExpiryMonitor
 from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION
 from dqlite_py.watch.hub import WatchHub
 
 _RANGE = "/etcdserverpb.KV/Range"
 # The methods that write through Raft, by service.
-_WRITES = {
+_WRITE_METHODS = {
     "KV": ("Put", "DeleteRange", "Txn", "Compact"),
     "Lease": ("LeaseGrant", "LeaseRevoke"),
     "Cluster": ("MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"),
@@ -44,73 +50,78 @@ _WRITES = {
         *(f"Role{verb}" for verb in ("Add", "Delete", "GrantPermission", "RevokePermission")),
     ),
 }
-WRITES = tuple(f"/etcdserverpb.{name}/{one}" for name, every in _WRITES.items() for one in every)
-UNCERTAIN = (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)  # the write may or may not have committed
+WRITE_PATHS = tuple(
+    f"/etcdserverpb.{name}/{one}" for name, every in _WRITE_METHODS.items() for one in every
+)
+UNKNOWN_OUTCOME_CODES = (
+    Code.DEADLINE_EXCEEDED,
+    Code.UNAVAILABLE,
+)  # the write may or may not have committed
 
-Sources = dict[str, Callable[[], Values]]
+MetricGetters = dict[str, Callable[[], MetricValues]]
 
 
 @dataclass(slots=True)
-class ServerCounts:
+class ServerCounters:
     """Counters that belong to the server as a whole, not to one of its components."""
 
     wal_fsync_s: Histogram = field(default_factory=Histogram)
-    connections_ended: Counter[tuple[str, ...]] = field(default_factory=Counter)
-    handshakes_refused: Counter[tuple[str, ...]] = field(default_factory=Counter)
+    closed_connections: Counter[tuple[str, ...]] = field(default_factory=Counter)
+    failed_handshakes: Counter[tuple[str, ...]] = field(default_factory=Counter)
 
-    def connection_ended(self, reason: str) -> None:
+    def count_closed_connection(self, reason: str) -> None:
         """Count a client connection that the server closed, labelled with ``reason``."""
-        self.connections_ended[(reason,)] += 1
+        self.closed_connections[(reason,)] += 1
 
-    def tls_refused(self, port: str) -> None:
+    def count_tls_failure(self, port: str) -> None:
         """Count a failed TLS handshake on the ``client`` or ``peer`` port."""
-        self.handshakes_refused[(port,)] += 1
+        self.failed_handshakes[(port,)] += 1
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class MetricSources:
     """The components of a server that metrics are read from.
 
     A negative ``quota_bytes`` means no quota.
     """
 
     replica: Replica
-    machine: EtcdMachine
-    hub: WatchHub
+    machine: EtcdStateMachine
+    watch_hub: WatchHub
     leases: LeaseService
-    gate: Gate
-    calls: Calls
-    clients: ClientServer
-    pages: Pages
-    counts: ServerCounts
+    gate: AccessGate
+    dispatcher: CallDispatcher
+    client_server: ClientPortServer
+    health_pages: HealthPages
+    counters: ServerCounters
     quota_bytes: int
-    dates: CertificateDates
+    certificate_dates: ExpiryMonitor
     backups: BackupHealth
 
 
-def bind(metrics: Metrics, parts: Measured) -> None:
+def bind_metrics(metrics: MetricsRegistry, sources: MetricSources) -> None:
     """Register a getter with ``metrics`` for every series that a server exports."""
-    metrics.show(
-        **_server(parts),
-        **_consensus(parts.replica, parts.calls),
-        **_store(parts),
-        **_databases(parts.replica),
-        **_watching(parts.hub),
-        **_leases(parts),
-        **_disk(parts),
-        **_peers(parts.replica),
-        **_snapshots(parts.replica.figures),
-        **_scheduled_snapshots(parts.backups),
-        **_backups(parts.backups, parts.replica),
-        **_clients(parts),
-        **_certificates(parts.dates),
+    metrics.register(
+        **_server(sources),
+        **_consensus(sources.replica, sources.dispatcher),
+        **_store(sources),
+        **_databases(sources.replica),
+        **_watching(sources.watch_hub),
+        **_leases(sources),
+        **_disk(sources),
+        **_peers(sources.replica),
+        **_snapshots(sources.replica.stats),
+        **_scheduled_snapshots(sources.backups),
+        **_backups(sources.backups, sources.replica),
+        **_clients(sources),
+        **_certificates(sources.certificate_dates),
         **_process(),
     )
-    metrics.calls = parts.calls.lines
+    metrics.rpc_metric_lines = sources.dispatcher.metric_lines
 
 
-def _server(parts: Measured) -> Sources:
-    replica, pages = parts.replica, parts.pages
+def _server(sources: MetricSources) -> MetricGetters:
+    replica, pages = sources.replica, sources.health_pages
     major_minor = CLUSTER_VERSION.rpartition(".")[0]
     own = f"{replica.member_id:x}"
     return {
@@ -120,61 +131,67 @@ def _server(parts: Measured) -> Sources:
         "etcd_server_has_leader": lambda: replica.leader_id != 0,
         "etcd_server_is_leader": lambda: replica.leader_id == replica.member_id,
         "etcd_server_is_learner": lambda: replica.is_learner,
-        "etcd_server_quota_backend_bytes": lambda: max(parts.quota_bytes, 0),
-        "etcd_server_health_success": lambda: pages.healthy,
-        "etcd_server_health_failures": lambda: pages.unhealthy,
-        "etcd_server_healthcheck": lambda: pages.checks.last,
-        "etcd_server_healthchecks_total": lambda: pages.checks.total,
+        "etcd_server_quota_backend_bytes": lambda: max(sources.quota_bytes, 0),
+        "etcd_server_health_success": lambda: pages.healthy_count,
+        "etcd_server_health_failures": lambda: pages.unhealthy_count,
+        "etcd_server_healthcheck": lambda: pages.check_stats.last_result,
+        "etcd_server_healthchecks_total": lambda: pages.check_stats.total_by_result,
         "etcd_debugging_server_alarms": lambda: {
             (f"{member_id:x}", rpc.AlarmType.Name(rpc.AlarmType.ValueType(alarm))): 1
-            for member_id, alarm in parts.machine.alarms
+            for member_id, alarm in sources.machine.alarms
         },
-        "etcd_debugging_auth_revision": lambda: parts.machine.auth.state.revision,
+        "etcd_debugging_auth_revision": lambda: sources.machine.auth.state.revision,
     }
 
 
-def _consensus(replica: Replica, calls: Calls) -> Sources:
-    figures, counters = replica.figures, replica.figures.counters
+def _consensus(replica: Replica, dispatcher: CallDispatcher) -> MetricGetters:
+    stats, counters = replica.stats, replica.stats.counters
     return {
-        "etcd_server_leader_changes_seen_total": lambda: figures.leader_changes_seen,
+        "etcd_server_leader_changes_seen_total": lambda: stats.leader_changes_seen,
         "etcd_server_proposals_committed_total": lambda: replica.status().commit_index,
         "etcd_server_proposals_applied_total": lambda: replica.applied_index,
-        "etcd_server_proposals_pending": lambda: figures.pending_writes,
-        "etcd_server_proposals_failed_total": lambda: calls.ended(WRITES, UNCERTAIN),
-        "etcd_server_read_indexes_failed_total": lambda: figures.reads_failed,
-        "etcd_server_slow_read_indexes_total": lambda: figures.reads_slow,
+        "etcd_server_proposals_pending": lambda: stats.pending_writes,
+        "etcd_server_proposals_failed_total": lambda: dispatcher.finished_count(
+            WRITE_PATHS, UNKNOWN_OUTCOME_CODES
+        ),
+        "etcd_server_read_indexes_failed_total": lambda: stats.timed_out_reads,
+        "etcd_server_slow_read_indexes_total": lambda: stats.retried_read_rounds,
         "etcd_server_slow_apply_total": lambda: counters.slow_applies,
         "etcd_server_heartbeat_send_failures_total": lambda: counters.ticks_late,
-        "etcd_server_snapshot_apply_in_progress_total": lambda: counters.installing,
+        "etcd_server_snapshot_apply_in_progress_total": lambda: counters.is_installing_snapshot,
         "etcd_server_learner_promote_successes": lambda: counters.promotions,
         "dqlite_apply_duration_seconds": lambda: counters.apply_s,
     }
 
 
-def _store(parts: Measured) -> Sources:
-    replica, machine = parts.replica, parts.machine
-    compactions = CompactionTimes(machine)
+def _store(sources: MetricSources) -> MetricGetters:
+    replica, machine = sources.replica, sources.machine
+    compactions = CompactionMetrics(machine)
 
-    def of_status(choose: Callable[[Status], float]) -> Callable[[], float]:
+    def of_status(choose: Callable[[ReplicaStatus], float]) -> Callable[[], float]:
         return lambda: choose(replica.status())
 
     def ranges() -> float:
-        return parts.calls.ended((_RANGE,), (Code.OK,))
+        return sources.dispatcher.finished_count((_RANGE,), (Code.OK,))
 
     return {
         "etcd_mvcc_db_total_size_in_bytes": lambda: replica.db_size_bytes,
         "etcd_mvcc_db_total_size_in_use_in_bytes": of_status(
             lambda status: status.db_size_in_use_bytes
         ),
-        "etcd_mvcc_db_open_read_transactions": lambda: replica.figures.reads_under_way,
-        "etcd_mvcc_put_total": lambda: machine.activity.puts,
-        "etcd_mvcc_delete_total": lambda: machine.activity.deletes,
-        "etcd_mvcc_txn_total": lambda: machine.activity.txns,
+        "etcd_mvcc_db_open_read_transactions": lambda: replica.stats.reads_in_progress,
+        "etcd_mvcc_put_total": lambda: machine.operation_counts.puts,
+        "etcd_mvcc_delete_total": lambda: machine.operation_counts.deletes,
+        "etcd_mvcc_txn_total": lambda: machine.operation_counts.txns,
         "etcd_mvcc_range_total": ranges,
         "etcd_debugging_mvcc_range_total": ranges,
-        "etcd_debugging_mvcc_total_put_size_in_bytes": lambda: machine.activity.put_bytes,
-        "etcd_mvcc_hash_duration_seconds": lambda: parts.calls.long_s[HASH],
-        "etcd_mvcc_hash_rev_duration_seconds": lambda: parts.calls.long_s[HASH_KV],
+        "etcd_debugging_mvcc_total_put_size_in_bytes": lambda: machine.operation_counts.put_bytes,
+        "etcd_mvcc_hash_duration_seconds": lambda: sources.dispatcher.long_call_latency_s[
+            HASH_PATH
+        ],
+        "etcd_mvcc_hash_rev_duration_seconds": lambda: sources.dispatcher.long_call_latency_s[
+            HASH_KV_PATH
+        ],
         "etcd_debugging_mvcc_current_revision": lambda: machine.revision,
         "etcd_debugging_mvcc_compact_revision": lambda: machine.compact_revision,
         "etcd_debugging_mvcc_db_compaction_last": lambda: compactions.last_ended_s,
@@ -184,106 +201,120 @@ def _store(parts: Measured) -> Sources:
     }
 
 
-def _databases(replica: Replica) -> Sources:
-    listed = replica.databases.listed
+def _databases(replica: Replica) -> MetricGetters:
+    listed = replica.databases.list_databases
     return {
         "dqlite_databases": lambda: len(listed()),
         "dqlite_databases_size_in_bytes": lambda: sum(one.size_bytes for one in listed()),
     }
 
 
-def _watching(hub: WatchHub) -> Sources:
+def _watching(hub: WatchHub) -> MetricGetters:
     return {
         "etcd_debugging_mvcc_watch_stream_total": lambda: hub.stream_count,
-        "etcd_debugging_mvcc_watcher_total": lambda: hub.synced_count + hub.behind_count,
-        "etcd_debugging_mvcc_slow_watcher_total": lambda: hub.behind_count,
+        "etcd_debugging_mvcc_watcher_total": lambda: hub.synced_count + hub.unsynced_count,
+        "etcd_debugging_mvcc_slow_watcher_total": lambda: hub.unsynced_count,
         "etcd_debugging_mvcc_events_total": lambda: hub.events_total,
         "dqlite_watch_queued_bytes": lambda: hub.queued_bytes,
-        "dqlite_watch_left_behind_total": lambda: hub.left_behind_total,
+        "dqlite_watch_left_behind_total": lambda: hub.unsynced_total,
     }
 
 
-def _leases(parts: Measured) -> Sources:
-    machine, times = parts.machine, LeaseTimes(parts.machine)
+def _leases(sources: MetricSources) -> MetricGetters:
+    machine, times = sources.machine, LeaseTtlMetrics(sources.machine)
     return {
-        "etcd_debugging_lease_granted_total": lambda: machine.activity.leases_granted,
-        "etcd_debugging_lease_revoked_total": lambda: machine.activity.leases_revoked,
-        "etcd_debugging_lease_renewed_total": lambda: parts.leases.renewed,
+        "etcd_debugging_lease_granted_total": lambda: machine.operation_counts.leases_granted,
+        "etcd_debugging_lease_revoked_total": lambda: machine.operation_counts.leases_revoked,
+        "etcd_debugging_lease_renewed_total": lambda: sources.leases.renewed_total,
         "etcd_debugging_lease_ttl_total": lambda: times.ttl_s,
-        "dqlite_leases": lambda: parts.leases.count,
-        "etcd_debugging_server_lease_expired_total": lambda: parts.leases.expired,
+        "dqlite_leases": lambda: sources.leases.lease_count,
+        "etcd_debugging_server_lease_expired_total": lambda: sources.leases.expired_total,
     }
 
 
-def _disk(parts: Measured) -> Sources:
-    figures, calls, space = parts.replica.figures, parts.calls, parts.replica.disk_space
+def _disk(sources: MetricSources) -> MetricGetters:
+    stats, dispatcher, space = (
+        sources.replica.stats,
+        sources.dispatcher,
+        sources.replica.space_report,
+    )
     return {
-        "etcd_disk_wal_fsync_duration_seconds": lambda: parts.counts.wal_fsync_s,
-        "etcd_disk_wal_write_bytes_total": lambda: figures.log_bytes_written,
-        "etcd_disk_backend_commit_duration_seconds": lambda: figures.counters.checkpoint_s,
-        "etcd_disk_backend_defrag_duration_seconds": lambda: calls.long_s[DEFRAGMENT],
-        "etcd_disk_defrag_inflight": lambda: calls.under_way(DEFRAGMENT) > 0,
-        "etcd_disk_backend_snapshot_duration_seconds": lambda: calls.long_s[SNAPSHOT],
-        "etcd_snap_db_fsync_duration_seconds": lambda: figures.counters.snapshot_fsync_s,
-        "etcd_snap_db_save_total_duration_seconds": lambda: figures.counters.snapshot_save_s,
+        "etcd_disk_wal_fsync_duration_seconds": lambda: sources.counters.wal_fsync_s,
+        "etcd_disk_wal_write_bytes_total": lambda: stats.log_bytes_written,
+        "etcd_disk_backend_commit_duration_seconds": lambda: stats.counters.checkpoint_s,
+        "etcd_disk_backend_defrag_duration_seconds": lambda: dispatcher.long_call_latency_s[
+            DEFRAGMENT_PATH
+        ],
+        "etcd_disk_defrag_inflight": lambda: dispatcher.in_flight_count(DEFRAGMENT_PATH) > 0,
+        "etcd_disk_backend_snapshot_duration_seconds": lambda: dispatcher.long_call_latency_s[
+            SNAPSHOT_PATH
+        ],
+        "etcd_snap_db_fsync_duration_seconds": lambda: stats.counters.snapshot_fsync_s,
+        "etcd_snap_db_save_total_duration_seconds": lambda: stats.counters.snapshot_save_s,
         "dqlite_disk_free_bytes": lambda: space().free_bytes,
         "dqlite_disk_size_bytes": lambda: space().capacity_bytes,
         "dqlite_disk_available_bytes": lambda: max(0, space().available_bytes),
         "dqlite_disk_sql_floor_bytes": lambda: space().floors.sql_bytes,
         "dqlite_disk_keys_floor_bytes": lambda: space().floors.keys_bytes,
-        "dqlite_pages_checked_total": lambda: figures.counters.pages_checked,
-        "dqlite_pages_checked_timestamp_seconds": lambda: figures.counters.checked_wall_s,
-        "dqlite_damaged_pages_total": lambda: figures.counters.damaged_pages,
-        "dqlite_database_files_replaced_total": lambda: figures.counters.healed_databases,
+        "dqlite_pages_checked_total": lambda: stats.counters.pages_checked,
+        "dqlite_pages_checked_timestamp_seconds": lambda: stats.counters.last_scrub_unix_s,
+        "dqlite_damaged_pages_total": lambda: stats.counters.damaged_pages,
+        "dqlite_database_files_replaced_total": lambda: stats.counters.repaired_databases,
     }
 
 
-def _peers(replica: Replica) -> Sources:
-    figures, own = replica.figures, f"{replica.member_id:x}"
+def _peers(replica: Replica) -> MetricGetters:
+    stats, own = replica.stats, f"{replica.member_id:x}"
 
-    def each(choose: Callable[[int], float | Histogram], *before: str) -> Callable[[], Values]:
-        return lambda: {(*before, f"{peer:x}"): choose(peer) for peer in figures.peers()}
+    def each(
+        choose: Callable[[int], float | Histogram], *before: str
+    ) -> Callable[[], MetricValues]:
+        return lambda: {(*before, f"{peer:x}"): choose(peer) for peer in stats.peer_counters()}
 
     return {
         "etcd_network_known_peers": each(lambda _peer: 1, own),
-        "etcd_network_active_peers": each(lambda peer: peer in figures.connected(), own),
+        "etcd_network_active_peers": each(lambda peer: peer in stats.connected_peers(), own),
         "etcd_network_disconnected_peers_total": each(
-            lambda peer: figures.peers()[peer].disconnects, own
+            lambda peer: stats.peer_counters()[peer].disconnects, own
         ),
-        "etcd_network_peer_sent_bytes_total": each(lambda peer: figures.peers()[peer].bytes_sent),
+        "etcd_network_peer_sent_bytes_total": each(
+            lambda peer: stats.peer_counters()[peer].bytes_sent
+        ),
         "etcd_network_peer_received_bytes_total": each(
-            lambda peer: figures.peers()[peer].bytes_received
+            lambda peer: stats.peer_counters()[peer].bytes_received
         ),
         "etcd_network_peer_sent_failures_total": each(
-            lambda peer: figures.peers()[peer].send_failures
+            lambda peer: stats.peer_counters()[peer].send_failures
         ),
         "etcd_network_peer_received_failures_total": each(
-            lambda peer: figures.peers()[peer].receive_failures
+            lambda peer: stats.peer_counters()[peer].receive_failures
         ),
         "etcd_network_peer_round_trip_time_seconds": each(
-            lambda peer: figures.peers()[peer].round_trip_s
+            lambda peer: stats.peer_counters()[peer].round_trip_s
         ),
     }
 
 
-def _snapshots(figures: Figures) -> Sources:
-    counters = figures.counters
+def _snapshots(stats: ReplicaStats) -> MetricGetters:
+    counters = stats.counters
 
-    def by_member(values: Mapping[int, float] | Mapping[int, Histogram]) -> Callable[[], Values]:
+    def by_member(
+        values: Mapping[int, float] | Mapping[int, Histogram],
+    ) -> Callable[[], MetricValues]:
         return lambda: {(f"{member_id:x}",): value for member_id, value in values.items()}
 
     name = "etcd_network_snapshot_"
     return {
         f"{name}send_inflights_total": by_member(counters.snapshots_sending),
         f"{name}send_success": by_member(counters.snapshots_sent),
-        f"{name}send_failures": by_member(counters.snapshots_not_sent),
+        f"{name}send_failures": by_member(counters.snapshots_failed),
         f"{name}send_total_duration_seconds": by_member(counters.snapshot_send_s),
         f"{name}receive_success": by_member(counters.snapshots_received),
         f"{name}receive_total_duration_seconds": by_member(counters.snapshot_receive_s),
     }
 
 
-def _scheduled_snapshots(backups: BackupHealth) -> Sources:
+def _scheduled_snapshots(backups: BackupHealth) -> MetricGetters:
     """Return the unlabelled snapshot series, for the destination with the oldest snapshot."""
 
     def stalest() -> DestinationHealth:
@@ -296,7 +327,7 @@ def _scheduled_snapshots(backups: BackupHealth) -> Sources:
     return {
         "dqlite_snapshot_last_success_timestamp_seconds": lambda: stalest().snapshot_unix_s,
         "dqlite_snapshot_last_size_bytes": lambda: stalest().snapshot_size_bytes,
-        "dqlite_snapshot_last_duration_seconds": lambda: stalest().snapshot_took_s,
+        "dqlite_snapshot_last_duration_seconds": lambda: stalest().snapshot_duration_s,
         # A sum, because a maximum would not rise while the other destination fails.
         "dqlite_snapshot_failures_total": lambda: sum(
             destination.snapshot_failures for destination in backups.destinations
@@ -304,19 +335,21 @@ def _scheduled_snapshots(backups: BackupHealth) -> Sources:
     }
 
 
-def _backups(backups: BackupHealth, replica: Replica) -> Sources:
+def _backups(backups: BackupHealth, replica: Replica) -> MetricGetters:
     """Return the backup series of each destination.
 
     Metrics are public, so the label is the name of the setting, not the path or bucket.
     """
 
     def assessed() -> list[BackupDestination]:
-        return backup_health.assess(backups, replica)
+        return backup_health.assess_backups(backups, replica)
 
-    def failures() -> Values:
+    def failures() -> MetricValues:
         return {
             (setting, operation): count
-            for setting, health in zip(backup_health.SETTINGS, backups.destinations, strict=False)
+            for setting, health in zip(
+                backup_health.DESTINATION_SETTINGS, backups.destinations, strict=False
+            )
             for operation, count in (
                 ("snapshot", health.snapshot_failures),
                 ("archive", health.archive_failures),
@@ -324,7 +357,7 @@ def _backups(backups: BackupHealth, replica: Replica) -> Sources:
             )
         }
 
-    def flags(field_suffix: str, *operations: str) -> Callable[[], Values]:
+    def flags(field_suffix: str, *operations: str) -> Callable[[], MetricValues]:
         return lambda: {
             (one.setting, operation): bool(getattr(one, f"{operation}_{field_suffix}"))
             for one in assessed()
@@ -345,11 +378,14 @@ def _backups(backups: BackupHealth, replica: Replica) -> Sources:
     }
 
 
-def _clients(parts: Measured) -> Sources:
-    clients, gate, counts = parts.clients, parts.gate, parts.counts
+def _clients(sources: MetricSources) -> MetricGetters:
+    clients, gate, counts = sources.client_server, sources.gate, sources.counters
 
-    def requests() -> Values:
-        kinds = (("unary", gate.unary_versions), ("stream", gate.stream_versions))
+    def requests() -> MetricValues:
+        kinds = (
+            ("unary", gate.unary_calls_by_api_version),
+            ("stream", gate.streams_by_api_version),
+        )
         return {
             (kind, version): count
             for kind, versions in kinds
@@ -360,26 +396,26 @@ def _clients(parts: Measured) -> Sources:
         "etcd_server_client_requests_total": requests,
         "etcd_network_client_grpc_sent_bytes_total": lambda: clients.connections.sent_bytes,
         "etcd_network_client_grpc_received_bytes_total": lambda: clients.connections.received_bytes,
-        "dqlite_slow_calls_total": lambda: parts.calls.slow,
+        "dqlite_slow_calls_total": lambda: sources.dispatcher.slow_call_count,
         "dqlite_client_connections": lambda: len(clients.connections),
-        "dqlite_client_connections_ended_total": lambda: counts.connections_ended,
+        "dqlite_client_connections_ended_total": lambda: counts.closed_connections,
         "dqlite_client_unsent_bytes": lambda: clients.connections.unsent_bytes,
-        "dqlite_client_held_back_total": lambda: clients.connections.held_back,
-        "dqlite_tls_handshakes_refused_total": lambda: counts.handshakes_refused,
+        "dqlite_client_held_back_total": lambda: clients.connections.backpressure_count,
+        "dqlite_tls_handshakes_refused_total": lambda: counts.failed_handshakes,
     }
 
 
-def _certificates(dates: CertificateDates) -> Sources:
+def _certificates(dates: ExpiryMonitor) -> MetricGetters:
     return {
         "dqlite_tls_certificate_expiry_timestamp_seconds": lambda: {
-            (one.port, one.kind, one.name): one.ends_s
-            for one in dates.found()
-            if one.kind != REVOCATIONS
+            (one.port, one.kind, one.name): one.not_after_s
+            for one in dates.validities()
+            if one.kind != CRL
         }
     }
 
 
-def _process() -> Sources:
+def _process() -> MetricGetters:
     return {
         # Listing the directory itself opens one descriptor.
         "os_fd_used": lambda: len(os.listdir("/proc/self/fd")) - 1,

@@ -17,30 +17,37 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from dqlite_py.api.audit import TRAIL, Trail, audited, needs_trail
-from dqlite_py.api.routes import Access, AtOnce, Call, Kind, Route, Send
-from dqlite_py.auth.book import AuthBook
-from dqlite_py.auth.grants import Requirement, until_revoked
+from dqlite_py.api.audit import CURRENT_TRAIL, AuditTrail, needs_audit_trail, with_audit
+from dqlite_py.api.routes import (
+    Access,
+    CallContext,
+    FastPathHandler,
+    MethodKind,
+    Route,
+    SendResponse,
+)
+from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.grants import PermissionCheck, cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision, AuthRefusal, UserEmpty
-from dqlite_py.auth.service import TOKEN_KEYS, AuthService
-from dqlite_py.auth.state import ANONYMOUS, AuthState, Caller
+from dqlite_py.auth.service import TOKEN_METADATA_KEYS, AuthService
+from dqlite_py.auth.state import ANONYMOUS_CALLER, AuthState, Caller
 from dqlite_py.errors import InvalidClientApiVersion, NoLeader, NotSupportedForLearner
 from dqlite_py.pb.rpc_pb2 import RangeRequest
 from dqlite_py.replica.contract import ReplicaPort
 
 T = TypeVar("T")
 
-UNKNOWN_VERSION = "unknown"  # etcd's label for a client that sends no version
+UNKNOWN_API_VERSION = "unknown"  # etcd's label for a client that sends no version
 # Clients choose the label, so any further versions are counted together as "other".
-MOST_VERSIONS = 32
-LEADERLESS_CHECKS = 3  # consecutive election timeouts without a leader that end a stream
-MOST_ATTEMPTS = 10  # per call, while users and roles keep changing
-_ROOT = frozenset({Access.ROOT, Access.ROOT_HERE, Access.ROOT_UNJUDGED})
-_USER = frozenset({Access.USER, Access.USER_HERE})
-_HERE = frozenset({Access.ROOT_HERE, Access.USER_HERE})
+MAX_COUNTED_API_VERSIONS = 32
+MAX_LEADERLESS_CHECKS = 3  # consecutive election timeouts without a leader that end a stream
+MAX_AUTH_ATTEMPTS = 10  # per call, while users and roles keep changing
+_ROOT_LEVELS = frozenset({Access.ROOT, Access.ROOT_LOCAL, Access.ROOT_GATE_ONLY})
+_USER_LEVELS = frozenset({Access.ANY_USER, Access.USER_LOCAL})
+_LOCAL_LEVELS = frozenset({Access.ROOT_LOCAL, Access.USER_LOCAL})
 
 
-class Gate:
+class AccessGate:
     """Wraps routes so that a handler runs only for a permitted call, with the caller identified.
 
     Without a ``replica``, the gate checks authentication only, not leadership or learner status.
@@ -55,32 +62,36 @@ class Gate:
     ) -> None:
         self._auth = auth
         self._replica = replica
-        self._leadership = _Leadership(self._has_leader, election_timeout_s)
-        self.unary_versions: Counter[str] = Counter()
-        self.stream_versions: Counter[str] = Counter()
+        self._leader_monitor = _LeaderMonitor(self._has_leader, election_timeout_s)
+        self.unary_calls_by_api_version: Counter[str] = Counter()
+        self.streams_by_api_version: Counter[str] = Counter()
 
     @property
-    def book(self) -> AuthBook:
+    def auth_cache(self) -> AuthCache:
         """This member's cached users, roles and permissions."""
-        return self._auth.book
+        return self._auth.cache
 
-    def certificate_user(self, call: Call) -> str | None:
+    def certificate_user(self, call: CallContext) -> str | None:
         """Return the user that the call's client certificate logs in as, or None."""
         return self._auth.certificate_user(call.metadata, call.certificate_name)
 
-    async def as_caller(self, call: Call, work: Callable[[Caller | None], Awaitable[T]]) -> T:
+    async def run_as_caller(
+        self, call: CallContext, work: Callable[[Caller | None], Awaitable[T]]
+    ) -> T:
         """Authenticate the call and run ``work`` with the caller.
 
         This is for services that authorize each message of a stream.
 
         The caller is None while authentication is off. Raises InvalidAuthToken.
         """
-        if self._auth.book.is_off:
+        if self._auth.cache.is_auth_disabled:
             return await work(None)
-        trail = TRAIL.get() or self._trail("", call)
-        return await self._attempt(call, Access.JUDGED, lambda known: work(known.caller), trail)
+        trail = CURRENT_TRAIL.get() or self._new_trail("", call)
+        return await self._run_with_auth_retry(
+            call, Access.SERVICE_AUTHORIZES, lambda known: work(known.caller), trail
+        )
 
-    def guard(self, routes: Iterable[Route]) -> list[Route]:
+    def guard_routes(self, routes: Iterable[Route]) -> list[Route]:
         """Return the routes with the gate's checks in front of each handler.
 
         The handler finds the authenticated user in ``Call.caller``.
@@ -94,107 +105,135 @@ class Gate:
             replace(
                 route,
                 handler=self._guarded(route),
-                at_once=route.at_once and self._at_once(route.at_once),
+                fast_path=route.fast_path and self._guard_fast_path(route.fast_path),
             )
             for route in routes
         ]
 
     def _guarded(self, route: Route) -> Callable[..., Awaitable[Any]]:
-        admitted = self._unary(route) if route.kind is Kind.UNARY else self._stream(route)
-        if not needs_trail(route):
+        admitted = (
+            self._guard_unary(route)
+            if route.kind is MethodKind.UNARY
+            else self._guard_stream(route)
+        )
+        if not needs_audit_trail(route):
             return admitted
-        return audited(route, admitted, self._auth.audit, self._auth.book)
+        return with_audit(route, admitted, self._auth.audit, self._auth.cache)
 
-    def _trail(self, path: str, call: Call) -> Trail:
-        return Trail(self._auth.audit, self._auth.book, path, call.client)
+    def _new_trail(self, path: str, call: CallContext) -> AuditTrail:
+        return AuditTrail(self._auth.audit, self._auth.cache, path, call.client_address)
 
-    def _at_once(self, answer: AtOnce) -> AtOnce:
+    def _guard_fast_path(self, fast_path: FastPathHandler) -> FastPathHandler:
         """Restrict a route's fast path to calls that need none of the gate's checks."""
-        replica, book, versions = self._replica, self._auth.book, self.unary_versions
+        replica, auth_cache, versions = (
+            self._replica,
+            self._auth.cache,
+            self.unary_calls_by_api_version,
+        )
 
-        def admitted(message: bytes, call: Call) -> bytes | Awaitable[Any] | None:
-            learns = replica is not None and not replica.is_leader and replica.is_learner
-            if call.metadata or not book.is_off or learns:
+        def admitted(message: bytes, call: CallContext) -> bytes | Awaitable[Any] | None:
+            is_learner = replica is not None and not replica.is_leader and replica.is_learner
+            if call.metadata or not auth_cache.is_auth_disabled or is_learner:
                 return None
-            found = answer(message, call)
-            if found is not None:  # otherwise the general path counts the call
-                versions[UNKNOWN_VERSION] += 1
-            return found
+            response = fast_path(message, call)
+            if response is not None:  # otherwise the general path counts the call
+                versions[UNKNOWN_API_VERSION] += 1
+            return response
 
         return admitted
 
-    def _unary(self, route: Route) -> Callable[[Any, Call], Awaitable[Any]]:
-        handler, access, learner_serves = route.handler, route.access, route.learner_serves
-        replica, book, versions = self._replica, self._auth.book, self.unary_versions
-        anybody, unjudged = access is Access.ANYBODY, access is Access.ROOT_UNJUDGED
-        has_trail = needs_trail(route)
+    def _guard_unary(self, route: Route) -> Callable[[Any, CallContext], Awaitable[Any]]:
+        handler, access, learner_serves = route.handler, route.access, route.allowed_on_learner
+        replica, auth_cache, versions = (
+            self._replica,
+            self._auth.cache,
+            self.unary_calls_by_api_version,
+        )
+        is_public, is_strict = access is Access.PUBLIC, access is Access.ROOT_GATE_ONLY
+        has_trail = needs_audit_trail(route)
 
-        def admitted(request: Any, call: Call) -> Awaitable[Any]:
+        def admitted(request: Any, call: CallContext) -> Awaitable[Any]:
             metadata = call.metadata
             if metadata:
                 self._check_metadata(call)
-            version = metadata.get("client-api-version", UNKNOWN_VERSION)
+            version = metadata.get("client-api-version", UNKNOWN_API_VERSION)
             if version in versions:  # the common case
                 versions[version] += 1  # type: ignore[index]
             else:
-                _count_new(versions, version)
+                _count_api_version(versions, version)
             # ``is_leader`` is the cheaper test, and a leader is never a learner.
-            learns = replica is not None and not replica.is_leader and replica.is_learner
-            if learns and not learner_serves(request):
+            is_learner = replica is not None and not replica.is_leader and replica.is_learner
+            if is_learner and not learner_serves(request):
                 raise NotSupportedForLearner
             # A token suggests that authentication may be on, although this member does not know it
             # yet.
-            doubtful = unjudged or (metadata and _bears_token(call))
-            if anybody or (book.is_off and not doubtful):
+            may_be_enabled = is_strict or (metadata and _has_token(call))
+            if is_public or (auth_cache.is_auth_disabled and not may_be_enabled):
                 return handler(request, call)
             needed = access if isinstance(access, Access) else access(request)
-            trail = (has_trail and TRAIL.get()) or self._trail(route.path, call)
+            trail = (has_trail and CURRENT_TRAIL.get()) or self._new_trail(route.path, call)
             trail.request = request
-            return self._attempt(call, needed, lambda known: handler(request, known), trail)
+            return self._run_with_auth_retry(
+                call, needed, lambda known: handler(request, known), trail
+            )
 
         return admitted
 
-    def _stream(self, route: Route) -> Callable[[Any, Send, Call], Awaitable[None]]:
+    def _guard_stream(
+        self, route: Route
+    ) -> Callable[[Any, SendResponse, CallContext], Awaitable[None]]:
         handler, access = route.handler, route.access
         assert isinstance(access, Access), "a stream's access level cannot depend on its request"
 
-        async def admitted(requests: AsyncIterator[Any] | Any, send: Send, call: Call) -> None:
+        async def admitted(
+            requests: AsyncIterator[Any] | Any, send: SendResponse, call: CallContext
+        ) -> None:
             self._check_metadata(call)
-            version = call.metadata.get("client-api-version", UNKNOWN_VERSION)
-            _count_new(self.stream_versions, version)
-            learns = self._replica is not None and self._replica.is_learner
-            if learns and not route.learner_serves(None):
+            version = call.metadata.get("client-api-version", UNKNOWN_API_VERSION)
+            _count_api_version(self.streams_by_api_version, version)
+            is_learner = self._replica is not None and self._replica.is_learner
+            if is_learner and not route.allowed_on_learner(None):
                 raise NotSupportedForLearner
-            if _wants_leader(call):
-                await self._leadership.lead(judged(requests, send, call))
+            if _requires_leader(call):
+                await self._leader_monitor.run_while_leader_known(authorized(requests, send, call))
             else:
-                await judged(requests, send, call)
+                await authorized(requests, send, call)
 
-        async def judged(requests: AsyncIterator[Any] | Any, send: Send, call: Call) -> None:
-            if access is Access.ANYBODY:
+        async def authorized(
+            requests: AsyncIterator[Any] | Any, send: SendResponse, call: CallContext
+        ) -> None:
+            if access is Access.PUBLIC:
                 await handler(requests, send, call)
                 return
-            known = await self._admit(call, access, TRAIL.get() or self._trail(route.path, call))
-            async with until_revoked(self.book, known.caller, _requirement(access, requests)):
+            known = await self._authorize(
+                call, access, CURRENT_TRAIL.get() or self._new_trail(route.path, call)
+            )
+            async with cancel_on_revocation(
+                self.auth_cache, known.caller, _requirement(access, requests)
+            ):
                 await handler(requests, send, known)
 
         return admitted
 
-    def _check_metadata(self, call: Call) -> None:
+    def _check_metadata(self, call: CallContext) -> None:
         version = call.metadata.get("client-api-version", "")
         if isinstance(version, bytes):
             try:
                 version.decode()
             except UnicodeDecodeError:
                 raise InvalidClientApiVersion from None
-        if _wants_leader(call) and not self._has_leader():
+        if _requires_leader(call) and not self._has_leader():
             raise NoLeader
 
     def _has_leader(self) -> bool:
         return self._replica is None or self._replica.leader_id != 0
 
-    async def _attempt(
-        self, call: Call, access: Access, work: Callable[[Call], Awaitable[T]], trail: Trail
+    async def _run_with_auth_retry(
+        self,
+        call: CallContext,
+        access: Access,
+        work: Callable[[CallContext], Awaitable[T]],
+        trail: AuditTrail,
     ) -> T:
         """Authorize the call and run ``work``; retry if this member's auth state was stale.
 
@@ -202,50 +241,65 @@ class Gate:
         client therefore never sees AuthOldRevision for a token that is still valid. A retry cannot
         help a token that embeds its revision, or a call without a token, so those errors propagate.
         """
-        last: Caller | None = ANONYMOUS
+        last: Caller | None = ANONYMOUS_CALLER
         try:
-            for _ in range(MOST_ATTEMPTS):
-                admitted = await self._admit(call, access, trail)
+            for _ in range(MAX_AUTH_ATTEMPTS):
+                admitted = await self._authorize(call, access, trail)
                 try:
                     return await work(admitted)
                 except (AuthOldRevision, UserEmpty):
-                    if admitted.caller in (last, ANONYMOUS):
+                    if admitted.caller in (last, ANONYMOUS_CALLER):
                         raise
                     last = admitted.caller
-                await self._auth.newest()
+                await self._auth.linearizable_state()
         except AuthRefusal as refusal:
-            trail.note_error(refusal)
+            trail.record_denial(refusal)
             raise
         raise AuthOldRevision
 
-    async def _admit(self, call: Call, access: Access, trail: Trail) -> Call:
+    async def _authorize(self, call: CallContext, access: Access, trail: AuditTrail) -> CallContext:
         """Return the call with its authenticated caller; raise if access is denied."""
         auth = self._auth
         known = await (
-            auth.before_change() if access is Access.ROOT_UNJUDGED else auth.book.known()
+            auth.state_for_authorizing_change()
+            if access is Access.ROOT_GATE_ONLY
+            else auth.cache.committed_state()
         )
         if not known.enabled:
             return call
-        caller = await auth.caller(call.metadata, call.certificate_name) or ANONYMOUS
+        caller = (
+            await auth.identify_caller(call.metadata, call.certificate_name) or ANONYMOUS_CALLER
+        )
         trail.user = caller.name
-        if caller is ANONYMOUS and access not in _HERE and not (await auth.newest()).enabled:
+        if (
+            caller is ANONYMOUS_CALLER
+            and access not in _LOCAL_LEVELS
+            and not (await auth.linearizable_state()).enabled
+        ):
             return call  # authentication was disabled, and this member had lagged
-        if access in _ROOT:
+        if access in _ROOT_LEVELS:
             # Use the latest state, so that a role revoked before this call no longer grants access.
-            state = await (auth.book.known() if access in _HERE else auth.newest())
+            state = await (
+                auth.cache.committed_state()
+                if access in _LOCAL_LEVELS
+                else auth.linearizable_state()
+            )
             if state.version != known.version:  # the token may have been revoked too
-                caller = await auth.caller(call.metadata, call.certificate_name) or ANONYMOUS
+                caller = (
+                    await auth.identify_caller(call.metadata, call.certificate_name)
+                    or ANONYMOUS_CALLER
+                )
             state.require_root(caller)
-        elif access in _USER:
-            state = await auth.book.known()
+        elif access in _USER_LEVELS:
+            state = await auth.cache.committed_state()
             state.require_user(caller)
             return replace(call, caller=caller, is_restricted=not state.is_root(caller))
-        elif caller is ANONYMOUS:
+        elif caller is ANONYMOUS_CALLER:
             raise UserEmpty  # an anonymous client must not even get validation errors
         return replace(call, caller=caller)
 
 
-class _Leadership:
+class _LeaderMonitor:
     """Ends the streams that require a leader when it is lost, with one timer for all streams."""
 
     def __init__(self, has_leader: Callable[[], bool], election_timeout_s: float) -> None:
@@ -256,14 +310,14 @@ class _Leadership:
         self._streams: dict[asyncio.Task[Any], bool] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    async def lead(self, handling: Awaitable[None]) -> None:
+    async def run_while_leader_known(self, handling: Awaitable[None]) -> None:
         """Run a stream's handler; raise NoLeader after three leaderless election timeouts."""
         task = asyncio.current_task()
         assert task is not None
         self._streams[task] = False
         if self._timer is None:
             self._misses = 0
-            self._arm()
+            self._start_timer()
         try:
             await handling
         except asyncio.CancelledError:
@@ -277,41 +331,41 @@ class _Leadership:
                 self._timer.cancel()
                 self._timer = None
 
-    def _arm(self) -> None:
+    def _start_timer(self) -> None:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._election_timeout_s, self._check)
 
     def _check(self) -> None:
         self._misses = 0 if self._has_leader() else self._misses + 1
-        if self._misses >= LEADERLESS_CHECKS:
+        if self._misses >= MAX_LEADERLESS_CHECKS:
             for task, lost in self._streams.items():
                 if not lost:
                     self._streams[task] = True
                     task.cancel()
-        self._arm()
+        self._start_timer()
 
 
-def _requirement(access: Access, request: object) -> Requirement:
+def _requirement(access: Access, request: object) -> PermissionCheck:
     """Return the permission that a stream needs for as long as it runs."""
-    if access in _ROOT:
+    if access in _ROOT_LEVELS:
         return AuthState.require_root
     if isinstance(request, RangeRequest):
         return lambda state, caller: state.require_read(caller, request.key, request.range_end)
     return AuthState.require_user
 
 
-def _bears_token(call: Call) -> bool:
-    return any(key in call.metadata for key in TOKEN_KEYS)
+def _has_token(call: CallContext) -> bool:
+    return any(key in call.metadata for key in TOKEN_METADATA_KEYS)
 
 
-def _wants_leader(call: Call) -> bool:
+def _requires_leader(call: CallContext) -> bool:
     return call.metadata.get("hasleader") == "true"
 
 
-def _count_new(versions: Counter[str], version: str | bytes) -> None:
+def _count_api_version(versions: Counter[str], version: str | bytes) -> None:
     # Validated by ``_check_metadata``.
     text = version if isinstance(version, str) else version.decode()
-    text = text or UNKNOWN_VERSION
-    if text not in versions and len(versions) >= MOST_VERSIONS:
+    text = text or UNKNOWN_API_VERSION
+    if text not in versions and len(versions) >= MAX_COUNTED_API_VERSIONS:
         text = "other"
     versions[text] += 1

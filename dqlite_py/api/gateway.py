@@ -12,25 +12,25 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from http import HTTPStatus
 from typing import Any, TypeVar
 
-from dqlite_py.api.calls import Calls
-from dqlite_py.api.json_messages import ObjectSplitter, from_json, to_json, utf8
-from dqlite_py.api.routes import Call, Kind, Route, each
+from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.json_messages import JsonObjectSplitter, decode_utf8, from_json, to_json
+from dqlite_py.api.routes import CallContext, MethodKind, Route, as_message_list
 from dqlite_py.api.status import Code
-from dqlite_py.api.web import JSON, Headers
-from dqlite_py.api.web_callers import WebCallers
+from dqlite_py.api.web import JSON_CONTENT_TYPE, Headers
+from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.errors import MalformedJson
-from dqlite_py.http.budget import Budget
+from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.grpc import timeout
-from dqlite_py.http.grpc.messages import InPieces
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.messages import ChunkedMessage
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import (
-    TOO_MUCH,
+    BUDGET_EXHAUSTED_MESSAGE,
+    BodyReadError,
     BodyTooLarge,
-    BodyUnusable,
     WebRequest,
     WebResponse,
 )
-from dqlite_py.loop.aside import Aside
+from dqlite_py.loop.aside import BoundedExecutor
 
 T = TypeVar("T")
 
@@ -100,20 +100,20 @@ _BY_SERVICE: Mapping[str, Mapping[str, str]] = {
     },
 }
 
-PREFIX = "/v3/"
-OLD_PREFIX = "/v3beta/"  # an alias of /v3/; etcd has dropped /v3alpha/
+GATEWAY_PREFIX = "/v3/"
+LEGACY_GATEWAY_PREFIX = "/v3beta/"  # an alias of /v3/; etcd has dropped /v3alpha/
 
 # A method that is listed here but missing from the server's route table is UNIMPLEMENTED.
-METHODS: Mapping[str, str] = {
-    PREFIX + path: f"/{service}/{method}"
+METHOD_BY_URL_PATH: Mapping[str, str] = {
+    GATEWAY_PREFIX + path: f"/{service}/{method}"
     for service, methods in _BY_SERVICE.items()
     for path, method in methods.items()
 }
 
 # The methods that any web page may call while --cors is "*". Logging in is not among them, so that
 # a page cannot guess passwords.
-READ_METHODS = frozenset(
-    METHODS[PREFIX + path]
+READ_ONLY_METHODS = frozenset(
+    METHOD_BY_URL_PATH[GATEWAY_PREFIX + path]
     for path in (
         "kv/range", "watch", "lease/timetolive", "lease/leases", "cluster/member/list",
         "maintenance/status", "maintenance/hash", "maintenance/hashkv", "auth/status",
@@ -123,19 +123,22 @@ READ_METHODS = frozenset(
 )  # fmt: skip
 
 # Base64 adds a third to the size of bytes; the rest allows for field names and whitespace.
-BODY_FACTOR = 2
+JSON_SIZE_FACTOR = 2
 # JSON conversion can take a second for a message that protobuf parses in milliseconds. Messages of
 # this size or more are converted in a worker thread, so that other requests do not wait.
-ASIDE_BYTES = 64 * 1024
+OFFLOAD_THRESHOLD_BYTES = 64 * 1024
 METADATA_PREFIX = "grpc-metadata-"
 # As in etcd, marks a call as coming from the gateway, so that no client certificate is used for
 # login.
-GATEWAY_MARK = "grpcgateway-accept"
+GATEWAY_METADATA_KEY = "grpcgateway-accept"
 
-OK_HEADERS = [("content-type", JSON), ("grpc-metadata-content-type", "application/grpc")]
+OK_HEADERS = [
+    ("content-type", JSON_CONTENT_TYPE),
+    ("grpc-metadata-content-type", "application/grpc"),
+]
 
 # The usual mapping of gRPC gateways. Any other code becomes 500.
-HTTP_STATUS: Mapping[Code, HTTPStatus] = {
+HTTP_STATUS_BY_CODE: Mapping[Code, HTTPStatus] = {
     Code.OK: HTTPStatus.OK,
     Code.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
     Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
@@ -153,7 +156,7 @@ HTTP_STATUS: Mapping[Code, HTTPStatus] = {
 }
 
 
-class Gateway:
+class JsonGateway:
     """Translates the HTTP requests under /v3/ into calls of the route table.
 
     A request may be up to ``max_message_bytes`` long as protobuf, and twice that as JSON. The calls
@@ -163,112 +166,126 @@ class Gateway:
     def __init__(
         self,
         routes: Mapping[str, Route],
-        calls: Calls,
-        callers: WebCallers,
+        dispatcher: CallDispatcher,
+        authenticator: HttpAuthenticator,
         *,
-        most_message_bytes: int,
+        max_message_bytes: int,
     ) -> None:
         self._routes = routes
-        self._most_message_bytes = most_message_bytes
-        self._calls = calls
-        self._callers = callers
-        self._aside = _Aside()
+        self._max_message_bytes = max_message_bytes
+        self._dispatcher = dispatcher
+        self._authenticator = authenticator
+        self._offloader = _Offloader()
 
     def serves(self, path: str) -> bool:
         """Return whether ``path`` is below one of the gateway's prefixes."""
-        return path.startswith((PREFIX, OLD_PREFIX))
+        return path.startswith((GATEWAY_PREFIX, LEGACY_GATEWAY_PREFIX))
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Serve one HTTP request; see ``WebHandler``. Raises BodyUnusable."""
         path = request.path
-        if path.startswith(OLD_PREFIX):
-            path = PREFIX + path.removeprefix(OLD_PREFIX)
-        method = METHODS.get(path)
-        answer = _Answer(response, self._aside)
+        if path.startswith(LEGACY_GATEWAY_PREFIX):
+            path = GATEWAY_PREFIX + path.removeprefix(LEGACY_GATEWAY_PREFIX)
+        method = METHOD_BY_URL_PATH.get(path)
+        responder = _GatewayResponder(response, self._offloader)
         if method is None:
-            await answer.fail(Code.NOT_FOUND, "Not Found")
+            await responder.send_error(Code.NOT_FOUND, "Not Found")
         elif request.method != "POST":
-            await answer.fail(Code.UNIMPLEMENTED, "Method Not Allowed", [("allow", "POST")])
+            await responder.send_error(
+                Code.UNIMPLEMENTED, "Method Not Allowed", [("allow", "POST")]
+            )
         else:
-            await self._call(method, request, answer)
+            await self._call(method, request, responder)
 
-    async def _call(self, method: str, request: WebRequest, answer: _Answer) -> None:
+    async def _call(self, method: str, request: WebRequest, responder: _GatewayResponder) -> None:
         try:
             route = self._routes.get(method)
             if route is None:
                 _, service, name = method.split("/")
                 text = f"unknown method {name} for service {service}"
-                raise Refused(Code.UNIMPLEMENTED, text)
-            answer.streams = route.kind is not Kind.UNARY
-            self._callers.check_gateway_origin(request, only_reads=method in READ_METHODS)
-            call = _call_of(request)
-            if route.kind is Kind.BIDI:
-                await self._converse(route, call, request, answer)
+                raise GrpcError(Code.UNIMPLEMENTED, text)
+            responder.is_streaming = route.kind is not MethodKind.UNARY
+            self._authenticator.check_gateway_origin(
+                request, only_reads=method in READ_ONLY_METHODS
+            )
+            call = _call_from_headers(request)
+            if route.kind is MethodKind.BIDI:
+                await self._call_bidi(route, call, request, responder)
             else:
-                await self._ask(route, call, request, answer)
-        except Refused as refused:
-            await answer.fail(refused.code, refused.text)
+                await self._call_single_request(route, call, request, responder)
+        except GrpcError as refused:
+            await responder.send_error(refused.code, refused.text)
 
-    async def _ask(self, route: Route, call: Call, request: WebRequest, answer: _Answer) -> None:
+    async def _call_single_request(
+        self, route: Route, call: CallContext, request: WebRequest, responder: _GatewayResponder
+    ) -> None:
         """Run a unary or server-streaming call, whose only request is the HTTP body."""
         try:
-            text = utf8(await request.read(BODY_FACTOR * self._most_message_bytes))
-            message = await self._aside.run(len(text), from_json, text, route.request_type)
+            text = decode_utf8(await request.read(JSON_SIZE_FACTOR * self._max_message_bytes))
+            message = await self._offloader.run(len(text), from_json, text, route.request_type)
         except MalformedJson as error:
-            raise Refused(Code.INVALID_ARGUMENT, error.reason) from None
+            raise GrpcError(Code.INVALID_ARGUMENT, error.reason) from None
         except BodyTooLarge as error:
-            raise Refused(Code.RESOURCE_EXHAUSTED, str(error)) from None
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, str(error)) from None
         size_bytes = message.ByteSize()
-        if size_bytes > self._most_message_bytes:
-            text = f"received message larger than max ({size_bytes} vs. {self._most_message_bytes})"
-            raise Refused(Code.RESOURCE_EXHAUSTED, f"grpc: {text}")
-        if route.kind is Kind.UNARY:
-            result = await self._calls.run(route, call, message)
-            await answer.whole(route, b"".join(result) if type(result) is InPieces else result)
+        if size_bytes > self._max_message_bytes:
+            text = f"received message larger than max ({size_bytes} vs. {self._max_message_bytes})"
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, f"grpc: {text}")
+        if route.kind is MethodKind.UNARY:
+            result = await self._dispatcher.run(route, call, message)
+            await responder.send_unary(
+                route, b"".join(result) if type(result) is ChunkedMessage else result
+            )
         else:
-            await self._calls.run(route, call, message, answer.sender(route, self._calls.sent))
-            await answer.end()
+            await self._dispatcher.run(
+                route, call, message, responder.make_sender(route, self._dispatcher.messages_sent)
+            )
+            await responder.end()
 
-    async def _converse(
-        self, route: Route, call: Call, request: WebRequest, answer: _Answer
+    async def _call_bidi(
+        self, route: Route, call: CallContext, request: WebRequest, responder: _GatewayResponder
     ) -> None:
         """Run a bidirectional call, whose requests are the consecutive objects in the HTTP body."""
-        most_bytes = BODY_FACTOR * self._most_message_bytes
-        messages = _Messages(request, route, most_bytes, self._aside, self._calls.received)
+        max_bytes = JSON_SIZE_FACTOR * self._max_message_bytes
+        messages = _RequestStream(
+            request, route, max_bytes, self._offloader, self._dispatcher.messages_received
+        )
         try:
             await messages.prefetch()
-            await self._calls.run(route, call, messages, answer.sender(route, self._calls.sent))
+            await self._dispatcher.run(
+                route, call, messages, responder.make_sender(route, self._dispatcher.messages_sent)
+            )
         except MalformedJson as error:
-            raise Refused(Code.INVALID_ARGUMENT, error.reason) from None
-        await answer.end()
+            raise GrpcError(Code.INVALID_ARGUMENT, error.reason) from None
+        await responder.end()
 
 
-class _Aside:
+class _Offloader:
     """Runs large JSON conversions in one worker thread, leaving the event loop half the CPU."""
 
     def __init__(self) -> None:
-        self._thread = Aside(1)
+        self._executor = BoundedExecutor(1)
 
     async def run(self, size_bytes: int, work: Callable[..., T], *arguments: Any) -> T:
         """Return the result of ``work``, run inline if small and in the worker otherwise."""
-        if size_bytes < ASIDE_BYTES:
+        if size_bytes < OFFLOAD_THRESHOLD_BYTES:
             return work(*arguments)
-        return await self._thread.run(work, *arguments)
+        return await self._executor.run(work, *arguments)
 
 
-class _Messages:
+class _RequestStream:
     """The request messages of a bidirectional call, decoded as they arrive."""
 
     def __init__(
         self,
         request: WebRequest,
         route: Route,
-        most_bytes: int,
-        aside: _Aside,
+        max_bytes: int,
+        offloader: _Offloader,
         received: dict[str, int],
     ) -> None:
-        self._aside = aside
-        self._objects = _objects(request, most_bytes)
+        self._offloader = offloader
+        self._objects = _split_objects(request, max_bytes)
         self._route = route
         self._received = received
         self._first: Any = None
@@ -279,7 +296,7 @@ class _Messages:
             self._first = await self._read(text)
             return
 
-    def __aiter__(self) -> _Messages:
+    def __aiter__(self) -> _RequestStream:
         return self
 
     async def __anext__(self) -> Any:
@@ -290,84 +307,84 @@ class _Messages:
         return message
 
     async def _read(self, text: str) -> Any:
-        return await self._aside.run(len(text), from_json, text, self._route.request_type)
+        return await self._offloader.run(len(text), from_json, text, self._route.request_type)
 
 
-async def _objects(request: WebRequest, most_bytes: int) -> AsyncIterator[str]:
-    splitter = ObjectSplitter(most_bytes)
-    share = _Share(request.budget, splitter)
+async def _split_objects(request: WebRequest, max_bytes: int) -> AsyncIterator[str]:
+    splitter = JsonObjectSplitter(max_bytes)
+    share = _BudgetShare(request.budget, splitter)
     try:
         async for chunk in request.chunks:
-            share.require()
+            share.raise_if_evicted()
             for text in splitter.feed(chunk):
                 yield text
-            share.hold()
-        share.require()
+            share.reserve()
+        share.raise_if_evicted()
         splitter.finish()
     finally:
-        share.give_back()
+        share.release()
 
 
-class _Share:
+class _BudgetShare:
     """One stream's share of the server-wide memory budget for incomplete requests."""
 
-    def __init__(self, budget: Budget | None, splitter: ObjectSplitter) -> None:
+    def __init__(self, budget: RequestMemoryBudget | None, splitter: JsonObjectSplitter) -> None:
         self._budget = budget
         self._splitter = splitter
         self._held_bytes = 0
-        self._given_way = False
+        self._is_evicted = False
 
-    def hold(self) -> None:
+    def reserve(self) -> None:
         """Charge the buffered bytes to the budget; raise BodyUnusable if it is exhausted."""
-        more_bytes = self._splitter.held_bytes - self._held_bytes
+        more_bytes = self._splitter.buffered_bytes - self._held_bytes
         if self._budget is not None:
-            self._given_way = not self._budget.take(more_bytes, self)
-            self.require()
+            self._is_evicted = not self._budget.reserve(more_bytes, self)
+            self.raise_if_evicted()
             self._held_bytes += more_bytes
 
-    def require(self) -> None:
+    def raise_if_evicted(self) -> None:
         """Raise BodyUnusable if the budget has evicted this stream."""
-        if self._given_way:
-            raise BodyUnusable(503, TOO_MUCH)
+        if self._is_evicted:
+            raise BodyReadError(503, BUDGET_EXHAUSTED_MESSAGE)
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Return all of this stream's bytes to the budget."""
         if self._budget is not None:
-            self._budget.take(-self._held_bytes, self)
-            self._budget.forget(self)
+            self._budget.reserve(-self._held_bytes, self)
+            self._budget.remove_holder(self)
         self._held_bytes = 0
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         """Discard the buffer to free memory; the stream then fails on its next chunk."""
-        self.give_back()
-        self._splitter.drop()
-        self._given_way = True
+        self.release()
+        self._splitter.discard_buffer()
+        self._is_evicted = True
 
 
-class _Answer:
+class _GatewayResponder:
     """Sends the results and errors of one gateway call.
 
     A streaming call sends one line per message.
     """
 
-    def __init__(self, response: WebResponse, aside: _Aside) -> None:
-        self.streams = False
+    def __init__(self, response: WebResponse, offloader: _Offloader) -> None:
+        self.is_streaming = False
         self._response = response
-        self._aside = aside
-        self._begun = False
+        self._offloader = offloader
+        self._has_started = False
 
-    async def whole(self, route: Route, message: Any) -> None:
+    async def send_unary(self, route: Route, message: Any) -> None:
         """Send the response of a unary call."""
         body = (await self._json(route, message)).encode()
-        self._begun = True
+        self._has_started = True
         await self._response.start(200, OK_HEADERS, body_bytes=len(body))
         await self._response.write(body)
 
-    def sender(self, route: Route, sent: dict[str, int]) -> Callable[[Any], Any]:
+    def make_sender(self, route: Route, sent: dict[str, int]) -> Callable[[Any], Any]:
         """Return a ``send`` function for a streaming handler: one JSON line per message."""
 
         async def send_line(message: Any) -> None:
-            for one in each(message):
+            for one in as_message_list(message):
                 sent[route.path] += 1
                 await self._line(f'{{"result":{await self._json(route, one)}}}\n')
 
@@ -375,12 +392,12 @@ class _Answer:
 
     async def end(self) -> None:
         """Finish a stream, sending the headers if it had no message."""
-        if not self._begun:
+        if not self._has_started:
             await self._begin()
 
-    async def fail(self, code: Code, text: str, headers: Headers | None = None) -> None:
+    async def send_error(self, code: Code, text: str, headers: Headers | None = None) -> None:
         """Send an error as the whole response or, if a stream has started, as its last line."""
-        status = HTTP_STATUS.get(code, HTTPStatus.INTERNAL_SERVER_ERROR)
+        status = HTTP_STATUS_BY_CODE.get(code, HTTPStatus.INTERNAL_SERVER_ERROR)
         line = {
             "grpc_code": int(code),
             "http_code": int(status),
@@ -388,13 +405,13 @@ class _Answer:
             "http_status": status.phrase,
             "code": int(code),  # the field's name since etcd 3.6
         }
-        if self._begun:
-            await self._line(_dumped({"error": line}) + "\n")
+        if self._has_started:
+            await self._line(_compact_json({"error": line}) + "\n")
             return
-        self._begun = True
-        error = line if self.streams else text
-        body = _dumped({"error": error, "code": int(code), "message": text}).encode()
-        headers = [("content-type", JSON), *(headers or ())]
+        self._has_started = True
+        error = line if self.is_streaming else text
+        body = _compact_json({"error": error, "code": int(code), "message": text}).encode()
+        headers = [("content-type", JSON_CONTENT_TYPE), *(headers or ())]
         if code is Code.UNAUTHENTICATED:
             headers.append(("www-authenticate", text))
         await self._response.start(int(status), headers, body_bytes=len(body))
@@ -402,15 +419,15 @@ class _Answer:
 
     async def _json(self, route: Route, message: Any) -> str:
         size_bytes = len(message) if type(message) is bytes else message.ByteSize()
-        return await self._aside.run(size_bytes, _to_json, route, message)
+        return await self._offloader.run(size_bytes, _to_json, route, message)
 
     async def _line(self, text: str) -> None:
-        if not self._begun:
+        if not self._has_started:
             await self._begin()
         await self._response.write(text.encode())
 
     async def _begin(self) -> None:
-        self._begun = True
+        self._has_started = True
         await self._response.start(200, OK_HEADERS)
 
 
@@ -418,28 +435,32 @@ def _to_json(route: Route, message: Any) -> str:
     return to_json(route.response_type.FromString(message) if type(message) is bytes else message)
 
 
-def _dumped(fields: Mapping[str, Any]) -> str:
+def _compact_json(fields: Mapping[str, Any]) -> str:
     return json.dumps(fields, separators=(",", ":"), ensure_ascii=False)
 
 
-def _call_of(request: WebRequest) -> Call:
+def _call_from_headers(request: WebRequest) -> CallContext:
     """Build a call's metadata and timeout from the HTTP headers.
 
     Raises Refused for an invalid timeout.
     """
     headers = request.headers
-    metadata: dict[str, str | bytes] = {GATEWAY_MARK: headers.get("accept", "*/*")}
+    metadata: dict[str, str | bytes] = {GATEWAY_METADATA_KEY: headers.get("accept", "*/*")}
     for name, value in headers.items():
         if name.startswith(METADATA_PREFIX) and not name.endswith("-bin"):
             metadata[name.removeprefix(METADATA_PREFIX)] = value
     if "authorization" in headers:
         metadata["authorization"] = headers["authorization"]
     text = headers.get("grpc-timeout")
-    return Call(metadata, None if text is None else _seconds(text), client=request.client)
+    return CallContext(
+        metadata,
+        None if text is None else _parse_timeout_s(text),
+        client_address=request.client_address,
+    )
 
 
-def _seconds(text: str) -> float:
+def _parse_timeout_s(text: str) -> float:
     try:
-        return timeout.seconds(text.encode())
-    except Refused:
-        raise Refused(Code.INVALID_ARGUMENT, f"invalid grpc-timeout: {text}") from None
+        return timeout.parse_timeout(text.encode())
+    except GrpcError:
+        raise GrpcError(Code.INVALID_ARGUMENT, f"invalid grpc-timeout: {text}") from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.answers import Promise
 from dqlite_py.replica.contract import ReplicaPort
 
 R = TypeVar("R", bound=Any)  # a response message with a header
@@ -20,14 +20,14 @@ class HeaderFiller:
     def __init__(self, replica: ReplicaPort) -> None:
         self._replica = replica
         self._ids: tuple[int, int] | None = None
-        self._step = self.fill  # bound once, because every response needs it
+        self._bound_fill = self.fill  # bound once, because every response needs it
 
-    def filled(self, work: Awaitable[R]) -> Awaitable[R]:
+    def fill_when_done(self, work: Awaitable[R]) -> Awaitable[R]:
         """Fill the header of the response that ``work`` produces.
 
         If ``work`` is a Promise, so is the result.
         """
-        return work.then(self._step) if isinstance(work, Answer) else self._fill_later(work)
+        return work.then(self._bound_fill) if isinstance(work, Promise) else self._fill_later(work)
 
     async def _fill_later(self, work: Awaitable[R]) -> R:
         return self.fill(await work)

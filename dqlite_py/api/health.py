@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from asyncio import Event
 
-from dqlite_py.api.routes import Access, Call, Route, Send, route
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
 from dqlite_py.errors import UnknownService
 from dqlite_py.pb import health_pb2
 
@@ -16,13 +16,15 @@ def routes() -> list[Route]:
     """
 
     async def check(
-        request: health_pb2.HealthCheckRequest, _call: Call
+        request: health_pb2.HealthCheckRequest, _call: CallContext
     ) -> health_pb2.HealthCheckResponse:
         if request.service:
             raise UnknownService
         return health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING)
 
-    async def watch(request: health_pb2.HealthCheckRequest, send: Send, _call: Call) -> None:
+    async def watch(
+        request: health_pb2.HealthCheckRequest, send: SendResponse, _call: CallContext
+    ) -> None:
         known = not request.service
         response = health_pb2.HealthCheckResponse
         status = response.SERVING if known else response.SERVICE_UNKNOWN
@@ -31,6 +33,6 @@ def routes() -> list[Route]:
 
     path = "/grpc.health.v1.Health/"
     return [
-        route(path + "Check", check, Access.ANYBODY),
-        route(path + "Watch", watch, Access.ANYBODY),
+        make_route(path + "Check", check, Access.PUBLIC),
+        make_route(path + "Watch", watch, Access.PUBLIC),
     ]

@@ -27,14 +27,14 @@ from dqlite_py.errors import MalformedJson
 
 M = TypeVar("M", bound=Message)
 
-MOST_NESTING = 50  # protobuf's own limit is 100
-MOST_DIGITS = 20  # including the sign
-URL_SAFE = str.maketrans("-_", "+/")
+MAX_NESTING_DEPTH = 50  # protobuf's own limit is 100
+MAX_INTEGER_DIGITS = 20  # including the sign
+URL_SAFE_TO_STANDARD_BASE64 = str.maketrans("-_", "+/")
 
 # The only bytes that matter for finding the end of an object. Inside a string, these are the
 # closing quote and escapes.
-_MARKS = re.compile(rb'[{}\[\]"]')
-_IN_TEXT = re.compile(rb'["\\]')
+_STRUCTURAL = re.compile(rb'[{}\[\]"]')
+_STRING_SPECIAL = re.compile(rb'["\\]')
 _NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _NO_SPACE = re.compile(rb"[^ \t\r\n]")
 
@@ -68,22 +68,22 @@ def from_json(text: str, message_type: type[M]) -> M:
     return message
 
 
-def _no_constant(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is no JSON")
 
 
-class _Object(dict[str, Any]):
+class _JsonObject(dict[str, Any]):
     """A JSON object that records its duplicate keys, which Python would silently overwrite."""
 
     def __init__(self, pairs: list[tuple[str, Any]]) -> None:
         super().__init__(pairs)
-        self.twice: set[str] = set()
+        self.duplicates: set[str] = set()
         if len(self) < len(pairs):
             counts = Counter(name for name, _ in pairs)
-            self.twice = {name for name, count in counts.items() if count > 1}
+            self.duplicates = {name for name, count in counts.items() if count > 1}
 
 
-_DECODER = json.JSONDecoder(parse_constant=_no_constant, object_pairs_hook=_Object)
+_DECODER = json.JSONDecoder(parse_constant=_reject_constant, object_pairs_hook=_JsonObject)
 
 
 @cache
@@ -94,9 +94,9 @@ def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
 
 
 def _fill(message: Message, value: Any, depth: int) -> None:
-    if not isinstance(value, _Object):
+    if not isinstance(value, _JsonObject):
         raise _mismatch(value, message.DESCRIPTOR.full_name)
-    if depth > MOST_NESTING:
+    if depth > MAX_NESTING_DEPTH:
         raise ValueError("messages are nested too deeply")
     fields = _fields(message.DESCRIPTOR)
     seen: set[object] = set()
@@ -104,15 +104,15 @@ def _fill(message: Message, value: Any, depth: int) -> None:
         field = fields.get(name)
         if field is None:
             continue
-        if name in value.twice:
+        if name in value.duplicates:
             raise ValueError(f"{name} is given twice")
         if part is None:
             continue
         # Two members of a oneof are rejected too; otherwise their order in the text would decide.
-        alone = field.containing_oneof.full_name if field.containing_oneof else field.full_name
-        if alone in seen:
-            raise ValueError(f"{alone} is given twice")
-        seen.add(alone)
+        slot = field.containing_oneof.full_name if field.containing_oneof else field.full_name
+        if slot in seen:
+            raise ValueError(f"{slot} is given twice")
+        seen.add(slot)
         try:
             _set(message, field, part, depth)
         except ValueError as error:
@@ -127,7 +127,7 @@ def _set(message: Message, field: FieldDescriptor, part: Any, depth: int) -> Non
         if field.message_type is None:
             items.extend(_scalar(field, item) for item in part)
         for item in part if field.message_type is not None else ():
-            _fill(items.add(), _Object([]) if item is None else item, depth + 1)
+            _fill(items.add(), _JsonObject([]) if item is None else item, depth + 1)
     elif field.message_type is None:
         setattr(message, field.name, _scalar(field, part))
     else:
@@ -143,7 +143,7 @@ def _scalar(field: FieldDescriptor, part: Any) -> Any:
 def _bytes(_field: FieldDescriptor, part: Any) -> bytes:
     if not isinstance(part, str):
         raise _mismatch(part, "base64 text")
-    standard = part.translate(URL_SAFE)
+    standard = part.translate(URL_SAFE_TO_STANDARD_BASE64)
     if "=" not in standard:
         standard += "=" * (-len(standard) % 4)
     try:
@@ -158,7 +158,7 @@ def _text(_field: FieldDescriptor, part: Any) -> str:
     return part
 
 
-def _truth(_field: FieldDescriptor, part: Any) -> bool:
+def _boolean(_field: FieldDescriptor, part: Any) -> bool:
     if not isinstance(part, bool):
         raise _mismatch(part, "true or false")
     return part
@@ -170,7 +170,7 @@ def _integer(_field: FieldDescriptor, part: Any) -> int:
         return part
     if isinstance(part, float) and part.is_integer() and abs(part) < 2**53:
         return int(part)
-    if isinstance(part, str) and len(part) <= MOST_DIGITS and _NUMBER.fullmatch(part):
+    if isinstance(part, str) and len(part) <= MAX_INTEGER_DIGITS and _NUMBER.fullmatch(part):
         from decimal import Decimal  # imported late: it takes 0.3 MB of memory
 
         number = Decimal(part)
@@ -185,14 +185,14 @@ def _enum(field: FieldDescriptor, part: Any) -> int:
         return part
     known = field.enum_type.values_by_name.get(part) if isinstance(part, str) else None
     if known is None:
-        raise ValueError(f"unknown value {_shown(part)} for enum {field.enum_type.full_name}")
+        raise ValueError(f"unknown value {_abbreviate(part)} for enum {field.enum_type.full_name}")
     return int(known.number)
 
 
 _SCALARS: dict[int, Callable[[FieldDescriptor, Any], Any]] = {
     FieldDescriptor.TYPE_BYTES: _bytes,
     FieldDescriptor.TYPE_STRING: _text,
-    FieldDescriptor.TYPE_BOOL: _truth,
+    FieldDescriptor.TYPE_BOOL: _boolean,
     FieldDescriptor.TYPE_ENUM: _enum,
     FieldDescriptor.TYPE_INT32: _integer,
     FieldDescriptor.TYPE_INT64: _integer,
@@ -202,26 +202,26 @@ _SCALARS: dict[int, Callable[[FieldDescriptor, Any], Any]] = {
 
 
 def _mismatch(part: Any, wanted: str) -> ValueError:
-    return ValueError(f"{_shown(part)} is not {wanted}")
+    return ValueError(f"{_abbreviate(part)} is not {wanted}")
 
 
-def _shown(part: Any) -> str:
+def _abbreviate(part: Any) -> str:
     text = json.dumps(part, separators=(",", ":"))
     return text if len(text) <= 40 else f"{text[:40]}..."
 
 
-class ObjectSplitter:
+class JsonObjectSplitter:
     """Splits a byte stream into top-level JSON objects, scanning each byte only once.
 
     The splitter only finds where each object ends. It does not check that the object is valid JSON.
     """
 
-    def __init__(self, most_bytes: int) -> None:
-        self._most_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._buffer = bytearray()
-        self._at = 0  # the buffer has been scanned up to here
+        self._scan_offset = 0  # the buffer has been scanned up to here
         self._depth = 0
-        self._in_text = False
+        self._in_string = False
 
     def feed(self, data: bytes) -> Iterator[str]:
         """Append ``data`` and yield the text of each object that is now complete.
@@ -230,22 +230,22 @@ class ObjectSplitter:
         than ``max_bytes``.
         """
         self._buffer += data
-        while (end := self._end()) is not None:
-            if end > self._most_bytes:
+        while (end := self._find_end()) is not None:
+            if end > self._max_bytes:
                 raise self._too_large()
             complete = bytes(self._buffer[:end])
             del self._buffer[:end]
-            self._at = 0
-            yield utf8(complete)
-        if len(self._buffer) > self._most_bytes:
+            self._scan_offset = 0
+            yield decode_utf8(complete)
+        if len(self._buffer) > self._max_bytes:
             raise self._too_large()
 
     @property
-    def held_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The size of the incomplete object in the buffer."""
         return len(self._buffer)
 
-    def drop(self) -> None:
+    def discard_buffer(self) -> None:
         """Free the buffer. The stream cannot continue afterwards."""
         self._buffer = bytearray()
 
@@ -254,33 +254,33 @@ class ObjectSplitter:
         if self._buffer:
             raise MalformedJson(reason="the text ends within an object")
 
-    def _end(self) -> int | None:
-        if self._depth == 0 and not self._begin():
+    def _find_end(self) -> int | None:
+        if self._depth == 0 and not self._skip_to_object():
             return None
         while True:
-            pattern = _IN_TEXT if self._in_text else _MARKS
-            found = pattern.search(self._buffer, self._at)
-            if found is None:
-                self._at = len(self._buffer)
+            pattern = _STRING_SPECIAL if self._in_string else _STRUCTURAL
+            match = pattern.search(self._buffer, self._scan_offset)
+            if match is None:
+                self._scan_offset = len(self._buffer)
                 return None
-            mark = found.group()
+            mark = match.group()
             if mark == b"\\":
-                if found.end() == len(self._buffer):  # the escaped byte has not arrived yet
-                    self._at = found.start()
+                if match.end() == len(self._buffer):  # the escaped byte has not arrived yet
+                    self._scan_offset = match.start()
                     return None
-                self._at = found.end() + 1
+                self._scan_offset = match.end() + 1
                 continue
-            self._at = found.end()
+            self._scan_offset = match.end()
             if mark == b'"':
-                self._in_text = not self._in_text
+                self._in_string = not self._in_string
             elif mark in b"{[":
                 self._depth += 1
             else:
                 self._depth -= 1
                 if self._depth == 0:
-                    return self._at
+                    return self._scan_offset
 
-    def _begin(self) -> bool:
+    def _skip_to_object(self) -> bool:
         """Discard leading whitespace, and return whether an object starts in the buffer."""
         first = _NO_SPACE.search(self._buffer)
         if first is None:
@@ -292,10 +292,10 @@ class ObjectSplitter:
         return True
 
     def _too_large(self) -> MalformedJson:
-        return MalformedJson(reason=f"an object has more than {self._most_bytes} bytes")
+        return MalformedJson(reason=f"an object has more than {self._max_bytes} bytes")
 
 
-def utf8(data: bytes) -> str:
+def decode_utf8(data: bytes) -> str:
     """Decode ``data``; raise MalformedJson if it is not UTF-8."""
     try:
         return data.decode()

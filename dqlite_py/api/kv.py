@@ -6,16 +6,16 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, Call, Route, Send, route
-from dqlite_py.auth.state import ANONYMOUS, Caller
-from dqlite_py.http.grpc.messages import Flowing, InPieces
-from dqlite_py.kv.encoded import EncodedRange
-from dqlite_py.loop.answers import Answer
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
+from dqlite_py.auth.state import ANONYMOUS_CALLER, Caller
+from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
+from dqlite_py.kv.encoded import EncodedRangeResponse
+from dqlite_py.loop.answers import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
 
-Encoded = rpc.RangeResponse | InPieces | Flowing
+RangeResult = rpc.RangeResponse | ChunkedMessage | LazyMessage
 # A fast path response must fit in one frame. A larger one would have to be read twice.
-AT_ONCE_BYTES = 16_000
+MAX_FAST_PATH_RESPONSE_BYTES = 16_000
 
 
 class KeyValueService(Protocol):
@@ -30,9 +30,9 @@ class KeyValueService(Protocol):
     ) -> Awaitable[rpc.RangeResponse]:
         """Read a range of keys."""
 
-    async def interval(
-        self, request: rpc.RangeRequest, caller: Caller | None, *, flowing: bool
-    ) -> rpc.RangeResponse | EncodedRange:
+    async def range_encoded(
+        self, request: rpc.RangeRequest, caller: Caller | None, *, allow_lazy: bool
+    ) -> rpc.RangeResponse | EncodedRangeResponse:
         """Read a range of keys.
 
         A large result is returned encoded, and in chunks if the caller accepts streaming.
@@ -42,7 +42,7 @@ class KeyValueService(Protocol):
         self,
         request: rpc.RangeRequest,
         caller: Caller | None,
-        tell: Callable[[EncodedRange], Awaitable[None]],
+        send: Callable[[EncodedRangeResponse], Awaitable[None]],
     ) -> None:
         """Read a range of keys, passing the result to a callback in chunks."""
 
@@ -66,69 +66,79 @@ class KeyValueService(Protocol):
 def routes(service: KeyValueService, headers: HeaderFiller) -> list[Route]:
     """Return the routes of the KV service. The handlers raise the errors of ``service``."""
 
-    def put(request: rpc.PutRequest, call: Call) -> Awaitable[rpc.PutResponse]:
-        return headers.filled(service.put(request, call.caller))
+    def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
+        return headers.fill_when_done(service.put(request, call.caller))
 
     def delete_range(
-        request: rpc.DeleteRangeRequest, call: Call
+        request: rpc.DeleteRangeRequest, call: CallContext
     ) -> Awaitable[rpc.DeleteRangeResponse]:
-        return headers.filled(service.delete_range(request, call.caller))
+        return headers.fill_when_done(service.delete_range(request, call.caller))
 
-    def txn(request: rpc.TxnRequest, call: Call) -> Awaitable[rpc.TxnResponse]:
-        return headers.filled(service.txn(request, call.caller))
+    def txn(request: rpc.TxnRequest, call: CallContext) -> Awaitable[rpc.TxnResponse]:
+        return headers.fill_when_done(service.txn(request, call.caller))
 
-    async def compact(request: rpc.CompactionRequest, call: Call) -> rpc.CompactionResponse:
-        return headers.fill(await service.compact(request, call.caller or ANONYMOUS))
+    async def compact(request: rpc.CompactionRequest, call: CallContext) -> rpc.CompactionResponse:
+        return headers.fill(await service.compact(request, call.caller or ANONYMOUS_CALLER))
 
     path = "/etcdserverpb.KV/"
     return [
         _range(path, service, headers),
         _range_stream(path, service, headers),
-        route(path + "Put", put, Access.JUDGED),
-        route(path + "DeleteRange", delete_range, Access.JUDGED),
-        route(path + "Txn", txn, Access.JUDGED),
-        route(path + "Compact", compact, Access.ROOT),
+        make_route(path + "Put", put, Access.SERVICE_AUTHORIZES),
+        make_route(path + "DeleteRange", delete_range, Access.SERVICE_AUTHORIZES),
+        make_route(path + "Txn", txn, Access.SERVICE_AUTHORIZES),
+        make_route(path + "Compact", compact, Access.ROOT),
     ]
 
 
 def _range(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
-    async def interval(request: rpc.RangeRequest, call: Call) -> Encoded:
-        found = await service.interval(request, call.caller, flowing=call.takes_flowing)
-        headers.fill(found)
-        return found if isinstance(found, rpc.RangeResponse) else found.encoded()
+    async def interval(request: rpc.RangeRequest, call: CallContext) -> RangeResult:
+        result = await service.range_encoded(
+            request, call.caller, allow_lazy=call.accepts_lazy_message
+        )
+        headers.fill(result)
+        return result if isinstance(result, rpc.RangeResponse) else result.serialize()
 
-    def range_(request: rpc.RangeRequest, call: Call) -> Awaitable[Encoded]:
+    def range_(request: rpc.RangeRequest, call: CallContext) -> Awaitable[RangeResult]:
         if request.range_end:
             return interval(request, call)
-        return headers.filled(service.range(request, call.caller))
+        return headers.fill_when_done(service.range(request, call.caller))
 
-    def one_key(message: bytes, _call: Call) -> bytes | Awaitable[rpc.RangeResponse] | None:
+    def read_single_key(
+        message: bytes, _call: CallContext
+    ) -> bytes | Awaitable[rpc.RangeResponse] | None:
         """Fast path for a Range of one key while authentication is off; synchronous if possible."""
         request = rpc.RangeRequest.FromString(message)
         if request.range_end:
             return None
-        answer = headers.filled(service.range(request, None))
-        if isinstance(answer, Answer) and answer.done() and not answer.goes_on:
-            encoded: bytes = answer.result().SerializeToString()
-            if len(encoded) <= AT_ONCE_BYTES:
+        promise = headers.fill_when_done(service.range(request, None))
+        if isinstance(promise, Promise) and promise.done() and not promise.needs_retry:
+            encoded: bytes = promise.result().SerializeToString()
+            if len(encoded) <= MAX_FAST_PATH_RESPONSE_BYTES:
                 return encoded
-        return answer
+        return promise
 
-    return route(
-        path + "Range", range_, Access.JUDGED, learner_serves=_is_serializable, at_once=one_key
+    return make_route(
+        path + "Range",
+        range_,
+        Access.SERVICE_AUTHORIZES,
+        allowed_on_learner=_is_serializable,
+        fast_path=read_single_key,
     )
 
 
 def _range_stream(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
-    async def range_stream(request: rpc.RangeRequest, send: Send, call: Call) -> None:
-        async def tell(piece: EncodedRange) -> None:
-            if piece.has_header:  # the last chunk
-                headers.fill(piece)
-            await send(piece.streamed())
+    async def range_stream(
+        request: rpc.RangeRequest, send: SendResponse, call: CallContext
+    ) -> None:
+        async def send_chunk(chunk: EncodedRangeResponse) -> None:
+            if chunk.has_header:  # the last chunk
+                headers.fill(chunk)
+            await send(chunk.serialize_for_stream())
 
-        await service.range_stream(request, call.caller, tell)
+        await service.range_stream(request, call.caller, send_chunk)
 
-    return route(path + "RangeStream", range_stream, Access.JUDGED)
+    return make_route(path + "RangeStream", range_stream, Access.SERVICE_AUTHORIZES)
 
 
 def _is_serializable(request: rpc.RangeRequest) -> bool:

@@ -6,9 +6,17 @@ from collections.abc import Collection
 from typing import Final, Protocol
 
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, Call, Route, Send, always, route, send_with_timeout
-from dqlite_py.api.status import STATUS
-from dqlite_py.auth.state import ANONYMOUS, Caller
+from dqlite_py.api.routes import (
+    Access,
+    CallContext,
+    Route,
+    SendResponse,
+    always_on_learner,
+    make_route,
+    send_with_timeout,
+)
+from dqlite_py.api.status import STATUS_BY_ERROR
+from dqlite_py.auth.state import ANONYMOUS_CALLER, Caller
 from dqlite_py.errors import (
     BadLeaderTransferee,
     NoLeader,
@@ -23,7 +31,7 @@ from dqlite_py.version import SERVER_VERSION, STORAGE_VERSION
 SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
 
 
-class MaintenanceService(Protocol):
+class HashAndAlarmBackend(Protocol):
     """The key-value store's hash and alarm operations.
 
     They set only the revision in response headers.
@@ -39,14 +47,14 @@ class MaintenanceService(Protocol):
         """List, raise or clear alarms."""
 
 
-class UpkeepService(Protocol):
+class MaintenanceBackend(Protocol):
     """Maintenance operations on the whole database; they set only the revision in headers."""
 
     @property
     def downgrade_target(self) -> str:
         """The version that the cluster is being downgraded to, or an empty string."""
 
-    async def hash(self) -> rpc.HashResponse:
+    async def hash_database(self) -> rpc.HashResponse:
         """Hash all of this member's key-value data. The result is comparable between members."""
 
     async def defragment(self) -> None:
@@ -56,18 +64,22 @@ class UpkeepService(Protocol):
         """Validate, enable or cancel a downgrade."""
 
 
-WITNESS_LACKS: Final = (
+WITNESS_GAP_WARNING: Final = (
     "a server lacks more than the witness keeps: do not stop the one that leads before the other "
     "has caught up"
 )
-WITNESS_UNSURE: Final = (
+WITNESS_UNKNOWN_WARNING: Final = (
     "a server has not told the witness what it has, and may lack more than that keeps: see that "
     "both servers run, and do not stop the one that leads before the other has caught up"
 )
-WITNESS_SAYS: Final = {True: (), False: (WITNESS_LACKS,), None: (WITNESS_UNSURE,)}
+WARNINGS_BY_WITNESS_COVERAGE: Final = {
+    True: (),
+    False: (WITNESS_GAP_WARNING,),
+    None: (WITNESS_UNKNOWN_WARNING,),
+}
 
 
-class Committed(Protocol):
+class CommittedState(Protocol):
     """The committed state of the key-value store, as far as this member has applied it."""
 
     @property
@@ -79,25 +91,25 @@ class Committed(Protocol):
         """The active alarms, as (member id, alarm type)."""
 
 
-class _MaintenanceCalls:
+class _MaintenanceHandlers:
     def __init__(
         self,
-        service: MaintenanceService,
-        upkeep: UpkeepService,
-        committed: Committed,
+        service: HashAndAlarmBackend,
+        maintenance: MaintenanceBackend,
+        committed: CommittedState,
         replica: Replica,
         headers: HeaderFiller,
         quota_bytes: int,
     ) -> None:
         self._service = service
-        self._upkeep = upkeep
+        self._maintenance = maintenance
         self._committed = committed
         self._replica = replica
         self._headers = headers
         self._quota_bytes = quota_bytes
 
-    async def status(self, _request: rpc.StatusRequest, _call: Call) -> rpc.StatusResponse:
-        status, target = self._replica.status(), self._upkeep.downgrade_target
+    async def status(self, _request: rpc.StatusRequest, _call: CallContext) -> rpc.StatusResponse:
+        status, target = self._replica.status(), self._maintenance.downgrade_target
         response = rpc.StatusResponse(
             header=rpc.ResponseHeader(revision=self._committed.revision),
             version=SERVER_VERSION,
@@ -108,8 +120,8 @@ class _MaintenanceCalls:
             raftTerm=status.term,
             raftAppliedIndex=status.applied_index,
             errors=[
-                *_problems(status.leader_id, self._committed.alarms),
-                *WITNESS_SAYS[status.witness_covers],
+                *_status_errors(status.leader_id, self._committed.alarms),
+                *WARNINGS_BY_WITNESS_COVERAGE[status.witness_covers_servers],
             ],
             isLearner=status.is_learner,
             storageVersion=STORAGE_VERSION,
@@ -118,21 +130,23 @@ class _MaintenanceCalls:
         )
         return self._headers.fill(response)
 
-    async def hash_kv(self, request: rpc.HashKVRequest, _call: Call) -> rpc.HashKVResponse:
+    async def hash_kv(self, request: rpc.HashKVRequest, _call: CallContext) -> rpc.HashKVResponse:
         return self._headers.fill(await self._service.hash_kv(request))
 
-    async def alarm(self, request: rpc.AlarmRequest, call: Call) -> rpc.AlarmResponse:
-        return self._headers.fill(await self._service.alarm(request, call.caller or ANONYMOUS))
+    async def alarm(self, request: rpc.AlarmRequest, call: CallContext) -> rpc.AlarmResponse:
+        return self._headers.fill(
+            await self._service.alarm(request, call.caller or ANONYMOUS_CALLER)
+        )
 
     async def move_leader(
-        self, request: rpc.MoveLeaderRequest, _call: Call
+        self, request: rpc.MoveLeaderRequest, _call: CallContext
     ) -> rpc.MoveLeaderResponse:
         self._require_leader()
         if request.targetID == 0:  # to the replica, 0 would mean "any suitable member"
             raise BadLeaderTransferee
         try:
             # A deposed leader would accept itself as the target, and would not know new members.
-            await self._replica.barrier()
+            await self._replica.read_barrier()
             self._require_leader()
             await self._replica.transfer_leadership(request.targetID)
         except RequestTimeout:
@@ -143,19 +157,23 @@ class _MaintenanceCalls:
         if self._replica.leader_id != self._replica.member_id:
             raise NotLeader
 
-    async def hash(self, _request: rpc.HashRequest, _call: Call) -> rpc.HashResponse:
-        return self._headers.fill(await self._upkeep.hash())
+    async def hash(self, _request: rpc.HashRequest, _call: CallContext) -> rpc.HashResponse:
+        return self._headers.fill(await self._maintenance.hash_database())
 
     async def defragment(
-        self, _request: rpc.DefragmentRequest, _call: Call
+        self, _request: rpc.DefragmentRequest, _call: CallContext
     ) -> rpc.DefragmentResponse:
-        await self._upkeep.defragment()
+        await self._maintenance.defragment()
         return rpc.DefragmentResponse()  # without a header (etcd behaviour)
 
-    async def downgrade(self, request: rpc.DowngradeRequest, _call: Call) -> rpc.DowngradeResponse:
-        return self._headers.fill(await self._upkeep.downgrade(request))
+    async def downgrade(
+        self, request: rpc.DowngradeRequest, _call: CallContext
+    ) -> rpc.DowngradeResponse:
+        return self._headers.fill(await self._maintenance.downgrade(request))
 
-    async def snapshot(self, _request: rpc.SnapshotRequest, send: Send, _call: Call) -> None:
+    async def snapshot(
+        self, _request: rpc.SnapshotRequest, send: SendResponse, _call: CallContext
+    ) -> None:
         """Stream the keyspace's database file in chunks, then its SHA-256 (as in etcd 3.6).
 
         Raises NotRead if the client reads no chunk for a minute.
@@ -167,20 +185,20 @@ class _MaintenanceCalls:
                 for at in range(0, len(chunk), SNAPSHOT_BLOB_BYTES):
                     blob = chunk[at : at + SNAPSHOT_BLOB_BYTES]
                     remaining -= len(blob)
-                    await send_with_timeout(send, _piece(remaining, blob))
-            await send(_piece(0, copy.sha256))
+                    await send_with_timeout(send, _snapshot_chunk(remaining, blob))
+            await send(_snapshot_chunk(0, copy.sha256))
         finally:
             copy.close()
 
 
-def _piece(remaining_bytes: int, blob: bytes) -> rpc.SnapshotResponse:
+def _snapshot_chunk(remaining_bytes: int, blob: bytes) -> rpc.SnapshotResponse:
     return rpc.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=STORAGE_VERSION)
 
 
 def routes(
-    service: MaintenanceService,
-    upkeep: UpkeepService,
-    committed: Committed,
+    service: HashAndAlarmBackend,
+    maintenance: MaintenanceBackend,
+    committed: CommittedState,
     replica: Replica,
     headers: HeaderFiller,
     *,
@@ -191,22 +209,29 @@ def routes(
     MoveLeader raises NotLeader unless this member is the leader, and TransferTimeout if the target
     does not take over in time.
     """
-    calls = _MaintenanceCalls(service, upkeep, committed, replica, headers, quota_bytes)
+    handlers = _MaintenanceHandlers(service, maintenance, committed, replica, headers, quota_bytes)
     path = "/etcdserverpb.Maintenance/"
     return [
-        route(path + "Status", calls.status, Access.USER, learner_serves=always),
-        route(path + "HashKV", calls.hash_kv, Access.ROOT_HERE),
-        route(path + "Alarm", calls.alarm, _alarm_access),
-        route(path + "MoveLeader", calls.move_leader, Access.ROOT),
-        route(path + "Snapshot", calls.snapshot, Access.ROOT_HERE, learner_serves=always),
-        route(path + "Hash", calls.hash, Access.ROOT_HERE),
-        route(path + "Defragment", calls.defragment, Access.ROOT_HERE),
-        route(path + "Downgrade", calls.downgrade, Access.ROOT_UNJUDGED),
+        make_route(
+            path + "Status", handlers.status, Access.ANY_USER, allowed_on_learner=always_on_learner
+        ),
+        make_route(path + "HashKV", handlers.hash_kv, Access.ROOT_LOCAL),
+        make_route(path + "Alarm", handlers.alarm, _alarm_access),
+        make_route(path + "MoveLeader", handlers.move_leader, Access.ROOT),
+        make_route(
+            path + "Snapshot",
+            handlers.snapshot,
+            Access.ROOT_LOCAL,
+            allowed_on_learner=always_on_learner,
+        ),
+        make_route(path + "Hash", handlers.hash, Access.ROOT_LOCAL),
+        make_route(path + "Defragment", handlers.defragment, Access.ROOT_LOCAL),
+        make_route(path + "Downgrade", handlers.downgrade, Access.ROOT_GATE_ONLY),
     ]
 
 
-def _problems(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[str]:
-    problems = [] if leader_id else [STATUS[NoLeader][1]]
+def _status_errors(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[str]:
+    problems = [] if leader_id else [STATUS_BY_ERROR[NoLeader][1]]
     for member_id, alarm in sorted(alarms):
         name = rpc.AlarmType.Name(rpc.AlarmType.ValueType(alarm))
         member = f"memberID:{member_id} " if member_id else ""
@@ -216,4 +241,4 @@ def _problems(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[str]:
 
 def _alarm_access(request: rpc.AlarmRequest) -> Access:
     """Return an Alarm request's access level: any user may list, only root may change."""
-    return Access.USER if request.action == rpc.AlarmRequest.GET else Access.ROOT
+    return Access.ANY_USER if request.action == rpc.AlarmRequest.GET else Access.ROOT

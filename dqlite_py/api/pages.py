@@ -11,38 +11,40 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
-from dqlite_py.api.maintenance import Committed
-from dqlite_py.api.status import status_of
-from dqlite_py.api.web import JSON, Answer, Page, Query, refusal
-from dqlite_py.config.parsing import seconds
+from dqlite_py.api.maintenance import CommittedState
+from dqlite_py.api.status import grpc_status_of
+from dqlite_py.api.web import JSON_CONTENT_TYPE, PageHandler, PageResponse, QueryParams, error_page
+from dqlite_py.config.parsing import parse_duration_s
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
 
 CHECK_TIMEOUT_S = 5.0
-PEM = "application/x-pem-file"
+PEM_CONTENT_TYPE = "application/x-pem-file"
 
-Check = Callable[[], Awaitable[str]]  # returns the problem, or "" if healthy
+HealthCheck = Callable[[], Awaitable[str]]  # returns the problem, or "" if healthy
 
 
-class CheckCounts:
+class HealthCheckStats:
     """Results of the /livez and /readyz checks.
 
     Each key starts with ("livez" or "readyz", check name).
     """
 
     def __init__(self) -> None:
-        self.last: dict[tuple[str, ...], int] = {}  # 1 if healthy, else 0
-        self.total: Counter[tuple[str, ...]] = Counter()  # the key ends with "success" or "error"
+        self.last_result: dict[tuple[str, ...], int] = {}  # 1 if healthy, else 0
+        self.total_by_result: Counter[tuple[str, ...]] = (
+            Counter()
+        )  # the key ends with "success" or "error"
 
-    def note(self, kind: str, name: str, problem: str) -> None:
+    def record(self, kind: str, name: str, problem: str) -> None:
         """Record the result of one health check; ``problem`` is empty if the check passed."""
-        self.last[kind, name] = int(not problem)
-        self.total[kind, name, "error" if problem else "success"] += 1
+        self.last_result[kind, name] = int(not problem)
+        self.total_by_result[kind, name, "error" if problem else "success"] += 1
 
 
-class Pages:
+class HealthPages:
     """Serves this member's health, version and metrics pages.
 
     A failed check gives a 503 with the reason.
@@ -51,7 +53,7 @@ class Pages:
     def __init__(
         self,
         replica: ReplicaPort,
-        committed: Committed,
+        committed: CommittedState,
         exposition: Callable[[], Awaitable[bytes]],
         *,
         metrics_type: str,
@@ -61,18 +63,18 @@ class Pages:
         self._committed = committed
         self._exposition = exposition
         self._metrics_type = metrics_type
-        self._authority = authority
-        self.healthy = 0  # successful responses of /health since the start
-        self.unhealthy = 0
-        self.checks = CheckCounts()
+        self._ca_bundle = authority
+        self.healthy_count = 0  # successful responses of /health since the start
+        self.unhealthy_count = 0
+        self.check_stats = HealthCheckStats()
 
-    def table(self) -> dict[str, Page]:
+    def pages_by_path(self) -> dict[str, PageHandler]:
         """Return the page handlers by URL path.
 
         Each check of /livez and /readyz also has its own path.
         """
         local = {"serializable_read": self._local_read}
-        cluster: dict[str, Check] = {
+        cluster: dict[str, HealthCheck] = {
             "data_corruption": self._no_corruption,
             **local,
             "linearizable_read": self._linearizable_read,
@@ -80,14 +82,14 @@ class Pages:
         }
         return {
             "/health": self._health,
-            **_checked("/livez", local, self.checks),
-            **_checked("/readyz", cluster, self.checks),
+            **_check_pages("/livez", local, self.check_stats),
+            **_check_pages("/readyz", cluster, self.check_stats),
             "/version": self._version,
             "/metrics": self._metrics,
             "/cacerts": self._cacerts,
         }
 
-    async def _health(self, query: Query) -> Answer:
+    async def _health(self, query: QueryParams) -> PageResponse:
         reason = self._alarm(query.get("exclude", ()))
         if not reason and query.get("serializable", [""])[0] == "true":
             reason = _range_error(await self._local_read())
@@ -95,34 +97,36 @@ class Pages:
             reason = "RAFT NO LEADER" if self._replica.leader_id == 0 else ""
             reason = reason or _range_error(await self._linearizable_read())
         if reason:
-            self.unhealthy += 1
+            self.unhealthy_count += 1
         else:
-            self.healthy += 1
+            self.healthy_count += 1
         # As in etcd, the boolean is a string.
         body = {"health": "false" if reason else "true", "reason": reason}
         text = json.dumps(body, separators=(",", ":")).encode()
-        return Answer(text, 503 if reason else 200, JSON)
+        return PageResponse(text, 503 if reason else 200, JSON_CONTENT_TYPE)
 
-    async def _version(self, _query: Query) -> Answer:
+    async def _version(self, _query: QueryParams) -> PageResponse:
         versions = {
             "etcdserver": SERVER_VERSION,
             "etcdcluster": CLUSTER_VERSION,
             "storage": STORAGE_VERSION,
         }
-        return Answer(json.dumps(versions, separators=(",", ":")).encode(), 200, JSON)
+        return PageResponse(
+            json.dumps(versions, separators=(",", ":")).encode(), 200, JSON_CONTENT_TYPE
+        )
 
-    async def _cacerts(self, _query: Query) -> Answer:
+    async def _cacerts(self, _query: QueryParams) -> PageResponse:
         """Serve the CA bundle of this port's certificate.
 
         Joiners verify it against their token, as in k3s.
         """
-        bundle = self._authority()
+        bundle = self._ca_bundle()
         if not bundle:
-            return refusal(404, "404 page not found")
-        return Answer(bundle, 200, PEM)
+            return error_page(404, "404 page not found")
+        return PageResponse(bundle, 200, PEM_CONTENT_TYPE)
 
-    async def _metrics(self, _query: Query) -> Answer:
-        return Answer(await self._exposition(), 200, self._metrics_type)
+    async def _metrics(self, _query: QueryParams) -> PageResponse:
+        return PageResponse(await self._exposition(), 200, self._metrics_type)
 
     def _alarm(self, excluded: object) -> str:
         assert isinstance(excluded, list | tuple)
@@ -140,65 +144,67 @@ class Pages:
         return "not supported for learner" if self._replica.is_learner else ""
 
     async def _local_read(self) -> str:
-        return await _problem(self._replica.read(lambda _session: None))
+        return await _error_text(self._replica.read(lambda _session: None))
 
     async def _linearizable_read(self) -> str:
-        return await _problem(self._replica.barrier())
+        return await _error_text(self._replica.read_barrier())
 
 
 def _range_error(problem: str) -> str:
     return f"RANGE ERROR:{problem}" if problem else ""
 
 
-async def _problem(attempt: Awaitable[None]) -> str:
+async def _error_text(attempt: Awaitable[None]) -> str:
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
             await attempt
     except TimeoutError:
         return "context deadline exceeded"
     except DqliteError as error:
-        return status_of(error)[1]
+        return grpc_status_of(error)[1]
     return ""
 
 
-def _checked(root: str, checks: Mapping[str, Check], counts: CheckCounts) -> dict[str, Page]:
+def _check_pages(
+    root: str, checks: Mapping[str, HealthCheck], counts: HealthCheckStats
+) -> dict[str, PageHandler]:
     """Return a page at ``root`` that runs all ``checks``, and one page for each check."""
 
-    async def all_of(query: Query) -> Answer:
+    async def all_checks_page(query: QueryParams) -> PageResponse:
         excluded = {*query.get("exclude", ())}  # unknown names are ignored
         if "noleader" in query:  # rqlite's option for "is this server running?"
             excluded.add("linearizable_read")
         wanted = {name: checks[name] for name in checks if name not in excluded}
         if "timeout" not in query:
-            return await _run(wanted, query, note)
-        timeout_s = seconds(query["timeout"][0])  # an option of rqlite
+            return await _run_checks(wanted, query, record)
+        timeout_s = parse_duration_s(query["timeout"][0])  # an option of rqlite
         if timeout_s is None:
-            return refusal(400, "timeout must be a duration, such as 500ms")
+            return error_page(400, "timeout must be a duration, such as 500ms")
         try:
             async with asyncio.timeout(timeout_s or None):
-                return await _run(wanted, query, note)
+                return await _run_checks(wanted, query, record)
         except TimeoutError:
-            return refusal(503, "the checks did not finish within the timeout")
+            return error_page(503, "the checks did not finish within the timeout")
 
-    def one(name: str) -> Page:
-        return lambda query: _run({name: checks[name]}, query, note)
+    def single_check_page(name: str) -> PageHandler:
+        return lambda query: _run_checks({name: checks[name]}, query, record)
 
-    note = partial(counts.note, root.removeprefix("/"))
+    record = partial(counts.record, root.removeprefix("/"))
 
-    return {root: all_of, **{f"{root}/{name}": one(name) for name in checks}}
+    return {root: all_checks_page, **{f"{root}/{name}": single_check_page(name) for name in checks}}
 
 
-async def _run(
-    checks: Mapping[str, Check], query: Query, note: Callable[[str, str], None]
-) -> Answer:
+async def _run_checks(
+    checks: Mapping[str, HealthCheck], query: QueryParams, record: Callable[[str, str], None]
+) -> PageResponse:
     """Run the checks. If any fails, the response lists every result (as since etcd 3.5.11)."""
     lines, failed = [], False
     for name, check in checks.items():
         problem = await check()
-        note(name, problem)
+        record(name, problem)
         failed = failed or bool(problem)
         lines.append(f"[-]{name} failed: {problem}\n" if problem else f"[+]{name} ok\n")
     if failed:
-        return refusal(503, "".join(lines))
+        return error_page(503, "".join(lines))
     shown = "".join(lines) if "verbose" in query else ""
-    return Answer(f"{shown}ok\n".encode(), headers=(("x-content-type-options", "nosniff"),))
+    return PageResponse(f"{shown}ok\n".encode(), headers=(("x-content-type-options", "nosniff"),))

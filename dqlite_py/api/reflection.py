@@ -14,12 +14,22 @@ from typing import Any
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
 
-from dqlite_py.api.routes import Access, Call, Route, Send, always, route
+from dqlite_py.api.routes import (
+    Access,
+    CallContext,
+    Route,
+    SendResponse,
+    always_on_learner,
+    make_route,
+)
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.pb import reflection_v1_pb2, reflection_v1alpha_pb2
 
-METHOD = "/grpc.reflection.{}.ServerReflection/ServerReflectionInfo"
-VERSIONS: dict[str, ModuleType] = {"v1": reflection_v1_pb2, "v1alpha": reflection_v1alpha_pb2}
+METHOD_PATH_TEMPLATE = "/grpc.reflection.{}.ServerReflection/ServerReflectionInfo"
+PROTO_BY_VERSION: dict[str, ModuleType] = {
+    "v1": reflection_v1_pb2,
+    "v1alpha": reflection_v1alpha_pb2,
+}
 
 
 def routes(paths: Iterable[str]) -> list[Route]:
@@ -27,23 +37,28 @@ def routes(paths: Iterable[str]) -> list[Route]:
 
     A request for an unknown symbol gets an error response, and the stream continues.
     """
-    own = [METHOD.format(version) for version in VERSIONS]
+    own = [METHOD_PATH_TEMPLATE.format(version) for version in PROTO_BY_VERSION]
     services = sorted({path.split("/")[1] for path in (*paths, *own)})
     return [
-        route(METHOD.format(version), _handler(pb, services), Access.ANYBODY, learner_serves=always)
-        for version, pb in VERSIONS.items()
+        make_route(
+            METHOD_PATH_TEMPLATE.format(version),
+            _handler(pb, services),
+            Access.PUBLIC,
+            allowed_on_learner=always_on_learner,
+        )
+        for version, pb in PROTO_BY_VERSION.items()
     ]
 
 
 def _handler(pb: Any, services: list[str]) -> Callable[..., Any]:
-    async def reflect(requests: AsyncIterator[Any], send: Send, _call: Call) -> None:
+    async def reflect(requests: AsyncIterator[Any], send: SendResponse, _call: CallContext) -> None:
         sent: set[str] = set()  # each dependency is sent once per stream
         async for request in requests:
             response = pb.ServerReflectionResponse(
                 valid_host=request.host, original_request=request
             )
             try:
-                _answer(request, response, services, sent)
+                _fill_response(request, response, services, sent)
             except KeyError:
                 response.error_response.error_code = int(Code.NOT_FOUND)
                 response.error_response.error_message = "not found"
@@ -52,7 +67,7 @@ def _handler(pb: Any, services: list[str]) -> Callable[..., Any]:
     return reflect
 
 
-def _answer(request: Any, response: Any, services: list[str], sent: set[str]) -> None:
+def _fill_response(request: Any, response: Any, services: list[str], sent: set[str]) -> None:
     """Fill in the response to a reflection request; raise KeyError for an unknown name."""
     pool = descriptor_pool.Default()
     match request.WhichOneof("message_request"):
@@ -60,9 +75,9 @@ def _answer(request: Any, response: Any, services: list[str], sent: set[str]) ->
             for name in services:
                 response.list_services_response.service.add(name=name)
         case "file_by_filename":
-            _tell(pool.FindFileByName(request.file_by_filename), response, sent)
+            _add_file(pool.FindFileByName(request.file_by_filename), response, sent)
         case "file_containing_symbol":
-            _tell(_file_of(pool, request.file_containing_symbol), response, sent)
+            _add_file(_file_of(pool, request.file_containing_symbol), response, sent)
         case "all_extension_numbers_of_type":
             # proto3 messages have no extensions.
             name = request.all_extension_numbers_of_type
@@ -79,27 +94,29 @@ def _file_of(pool: Any, symbol: str) -> FileDescriptor:
     """Return the descriptor of the file that defines a message, field, enum, service or method."""
     service, _, method = symbol.rpartition(".")
     try:
-        found: FileDescriptor = pool.FindFileContainingSymbol(symbol)
+        file: FileDescriptor = pool.FindFileContainingSymbol(symbol)
     except KeyError:  # the pool does not index methods
         described = pool.FindServiceByName(service)
         if method not in described.methods_by_name:
             raise
-        found = described.file
-    return found
+        file = described.file
+    return file
 
 
-def _tell(file: FileDescriptor, response: Any, sent: set[str]) -> None:
+def _add_file(file: FileDescriptor, response: Any, sent: set[str]) -> None:
     """Add a file descriptor to the response, with the imports that were not sent yet."""
     files: dict[str, FileDescriptor] = {}
 
-    def collect(one: FileDescriptor) -> None:
-        if one.name in files or (one.name in sent and one is not file):
+    def collect(descriptor: FileDescriptor) -> None:
+        if descriptor.name in files or (descriptor.name in sent and descriptor is not file):
             return
-        files[one.name] = one
-        for imported in one.dependencies:
+        files[descriptor.name] = descriptor
+        for imported in descriptor.dependencies:
             collect(imported)
 
     collect(file)
     sent.update(files)
-    answer = response.file_descriptor_response
-    answer.file_descriptor_proto.extend(one.serialized_pb for one in files.values())
+    files_response = response.file_descriptor_response
+    files_response.file_descriptor_proto.extend(
+        descriptor.serialized_pb for descriptor in files.values()
+    )

@@ -17,104 +17,113 @@ from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NotRead
-from dqlite_py.http.grpc.service import AtOnce, Call, Kind, Method, Send, each
+from dqlite_py.http.grpc.service import (
+    CallContext,
+    FastPathHandler,
+    GrpcMethod,
+    MethodKind,
+    SendResponse,
+    as_message_list,
+)
 from dqlite_py.records import dataclass
 
 __all__ = [
     "Access",
-    "AsCaller",
-    "AtOnce",
-    "Call",
-    "Kind",
+    "CallContext",
+    "FastPathHandler",
+    "MethodKind",
     "Route",
-    "Send",
-    "always",
-    "each",
-    "route",
+    "RunAsCaller",
+    "SendResponse",
+    "always_on_learner",
+    "as_message_list",
+    "make_route",
+    "routes_by_path",
     "send_with_timeout",
-    "table",
 ]
 
 STALL_TIMEOUT_S: Final = 60.0  # how long a client may leave a message of a stream unread
 
 
-class AsCaller(Protocol):
+class RunAsCaller(Protocol):
     """The signature of ``gate.AccessGate.run_as_caller``."""
 
-    async def __call__(self, call: Call, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
+    async def __call__(
+        self, call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /
+    ) -> Any:
         """Run ``work`` as the authenticated caller; retry if users or roles changed meanwhile."""
 
 
 class Access(Enum):
     """The access level that a route requires while authentication is on; see `gate.AccessGate`."""
 
-    ANYBODY = "no check at the gate; a stream's service may authorize each message itself"
-    JUDGED = "any authenticated caller; the service authorizes the request"
-    USER = "any user"
-    USER_HERE = "any user, according to this member's local auth state"
+    PUBLIC = "no check at the gate; a stream's service may authorize each message itself"
+    SERVICE_AUTHORIZES = "any authenticated caller; the service authorizes the request"
+    ANY_USER = "any user"
+    USER_LOCAL = "any user, according to this member's local auth state"
     ROOT = "root, according to the latest auth state of the cluster"
     # For calls that concern only this member, and that are needed most when there is no quorum.
-    ROOT_HERE = "root, according to this member's local auth state"
+    ROOT_LOCAL = "root, according to this member's local auth state"
     # For calls that the leader executes without checking the caller again. The gate therefore also
     # confirms with the cluster whether authentication is on.
-    ROOT_UNJUDGED = "root, checked at the gate only"
+    ROOT_GATE_ONLY = "root, checked at the gate only"
 
 
 def _never(_request: Any) -> bool:
     return False
 
 
-def always(_request: Any) -> bool:
+def always_on_learner(_request: Any) -> bool:
     """Return True; as ``allowed_on_learner``, this lets a learner serve every request."""
     return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Route(Method):
+class Route(GrpcMethod):
     """A gRPC method with its access level, and its message types for the JSON gateway."""
 
     request_type: type[Message]
     response_type: type[Message]
     access: Access | Callable[[Any], Access]  # a function if the level depends on the request
     # Returns whether a learner serves this call. It is given the request, or None for a stream.
-    learner_serves: Callable[[Any], bool]
+    allowed_on_learner: Callable[[Any], bool]
 
 
-def route(
+def make_route(
     path: str,
     handler: Callable[..., Awaitable[Any]],
     access: Access | Callable[[Any], Access],
     *,
-    learner_serves: Callable[[Any], bool] = _never,
-    at_once: AtOnce | None = None,
+    allowed_on_learner: Callable[[Any], bool] = _never,
+    fast_path: FastPathHandler | None = None,
 ) -> Route:
     """Build the route for a gRPC path, taking the message types and stream kind from ``proto/``.
 
     ``handler`` must have the signature that `Method` describes.
     """
     service, _, name = path[1:].rpartition("/")
-    described = Default().FindServiceByName(service).methods_by_name[name]
-    kind = Kind.UNARY
-    if described.client_streaming:
-        kind = Kind.BIDI
-    elif described.server_streaming:
-        kind = Kind.SERVER_STREAM
-    request_type = GetMessageClass(described.input_type)
+    descriptor = Default().FindServiceByName(service).methods_by_name[name]
+    kind = MethodKind.UNARY
+    if descriptor.client_streaming:
+        kind = MethodKind.BIDI
+    elif descriptor.server_streaming:
+        kind = MethodKind.SERVER_STREAM
+    request_type = GetMessageClass(descriptor.input_type)
     return Route(
         path,
         kind,
         request_type.FromString,
         handler,
-        client_first=True,
-        at_once=at_once,
+        waits_for_first_request=True,
+        fast_path=fast_path,
         request_type=request_type,
-        response_type=GetMessageClass(described.output_type),
+        response_type=GetMessageClass(descriptor.output_type),
         access=access,
-        learner_serves=learner_serves,
+        allowed_on_learner=allowed_on_learner,
     )
 
 
-async def send_with_timeout(send: Send, message: Message) -> None:
+async def send_with_timeout(send: SendResponse, message: Message) -> None:
     """Send one message of a stream; raise NotRead if the client stalls for ``STALL_TIMEOUT_S``.
 
     Handlers use this while they hold a scarce resource, such as a copy of a database.
@@ -126,7 +135,7 @@ async def send_with_timeout(send: Send, message: Message) -> None:
         raise NotRead from None
 
 
-def table(routes: Iterable[Route]) -> dict[str, Route]:
+def routes_by_path(routes: Iterable[Route]) -> dict[str, Route]:
     """Return the routes by path; each path must occur once."""
     result: dict[str, Route] = {}
     for route in routes:

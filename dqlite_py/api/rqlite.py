@@ -18,39 +18,51 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.api import changes, rqlite_cluster, rqlite_options, rqlite_scripts, rqlite_steps
-from dqlite_py.api.audit import LOAD, Trail
-from dqlite_py.api.calls import Calls
-from dqlite_py.api.gateway import ASIDE_BYTES
-from dqlite_py.api.routes import Call, Kind, Route
-from dqlite_py.api.rqlite_answer import Answer, Results
+from dqlite_py.api.audit import LOAD_EVENT, AuditTrail
+from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.gateway import OFFLOAD_THRESHOLD_BYTES
+from dqlite_py.api.routes import CallContext, MethodKind, Route
+from dqlite_py.api.rqlite_answer import BufferedResponse, ResultsWriter
 from dqlite_py.api.rqlite_backup import send_backup
-from dqlite_py.api.rqlite_json import statements, writer
-from dqlite_py.api.rqlite_load import DUMP_LOADS_MAX, GZIP_HEAD, NOT_A_FILE, Load
-from dqlite_py.api.rqlite_options import Options
-from dqlite_py.api.rqlite_scratch import ScratchSpace
-from dqlite_py.api.rqlite_scripts import RunSingles, Script
-from dqlite_py.api.rqlite_statements import SQL, Run, Statements, write_one
-from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, NOT_IMPLEMENTED
-from dqlite_py.api.status import Code, status_of
-from dqlite_py.api.web_callers import WebCallers
-from dqlite_py.auth.grants import until_revoked
+from dqlite_py.api.rqlite_json import get_json_writer, parse_statements
+from dqlite_py.api.rqlite_load import (
+    GZIP_MAGIC,
+    MAX_CONCURRENT_DUMP_LOADS,
+    NOT_A_FILE_MESSAGE,
+    DatabaseLoader,
+)
+from dqlite_py.api.rqlite_options import UrlOptions
+from dqlite_py.api.rqlite_scratch import TempFileSpace
+from dqlite_py.api.rqlite_scripts import HttpScriptRunner, SingleStatementRunner
+from dqlite_py.api.rqlite_statements import (
+    SQL_PATH_PREFIX,
+    HttpStatementRunner,
+    RouteCaller,
+    write_one,
+)
+from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, UNIMPLEMENTED_PATH_HINTS
+from dqlite_py.api.status import Code, grpc_status_of
+from dqlite_py.api.web_callers import HttpAuthenticator
+from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.errors import DqliteError
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import BodyTooLarge, WebRequest, WebResponse
-from dqlite_py.loop.aside import Aside
+from dqlite_py.loop.aside import BoundedExecutor
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.access import require_read
-from dqlite_py.system.audit import Outcome
+from dqlite_py.sql.access import require_read_permission
+from dqlite_py.system.audit import AuditOutcome
 
-KEYS_OFF: Final = "foreign_keys=off"  # the default for a dump; its URL can override it
-MOVE_LEADER: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
+FOREIGN_KEYS_OFF_OPTION: Final = (
+    "foreign_keys=off"  # the default for a dump; its URL can override it
+)
+STEP_DOWN_MESSAGE: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
 
 
-class _Page(NamedTuple):
+class _Endpoint(NamedTuple):
     options: frozenset[str]  # the URL options that the endpoint accepts
-    handle: Callable[[_Asked], Awaitable[None]]
+    handle: Callable[[_RequestContext], Awaitable[None]]
 
 
 class _Body(NamedTuple):
@@ -60,323 +72,377 @@ class _Body(NamedTuple):
     is_script: bool  # see ``script_parser.is_script``
 
 
-class SqlOverHttp:
+class SqlHttpHandler:
     """Serves the endpoints under /db/, and rqlite's endpoints that describe the cluster."""
 
     def __init__(
         self,
         routes: Mapping[str, Route],
-        calls: Calls,
-        callers: WebCallers,
+        dispatcher: CallDispatcher,
+        authenticator: HttpAuthenticator,
         *,
-        most_message_bytes: int,
+        max_message_bytes: int,
         scratch_directory: str,
     ) -> None:
         self._routes = routes
-        self._calls = calls
-        self._callers = callers
-        self._most_message_bytes = most_message_bytes
-        self._aside = Aside(1, for_tenants=True)
-        self._changes = changes.ChangesPage(routes, calls, callers)
-        self._scratch = ScratchSpace(scratch_directory)
-        self._dump_loads = asyncio.Semaphore(DUMP_LOADS_MAX)
-        self._pages = {
-            "/db/execute": _Page(rqlite_options.FOR_STATEMENTS, self._execute),
-            "/db/query": _Page(rqlite_options.FOR_URL_QUERY, self._query),
-            "/db/request": _Page(rqlite_options.FOR_STATEMENTS, self._mixed),
-            "/db/load": _Page(rqlite_options.FOR_STATEMENTS, self._load),
-            "/boot": _Page(rqlite_options.FOR_BOOT, self._load),
-            "/db/backup": _Page(rqlite_options.FOR_BACKUP, self._backup),
-            "/status": _Page(rqlite_options.FOR_STATUS, _status),
-            "/nodes": _Page(rqlite_options.FOR_NODES, _nodes),
-            "/leader": _Page(rqlite_options.FOR_NODES, _leader),
+        self._dispatcher = dispatcher
+        self._authenticator = authenticator
+        self._max_message_bytes = max_message_bytes
+        self._executor = BoundedExecutor(1, for_tenants=True)
+        self._changes = changes.ChangeFeedHandler(routes, dispatcher, authenticator)
+        self._scratch = TempFileSpace(scratch_directory)
+        self._dump_loads = asyncio.Semaphore(MAX_CONCURRENT_DUMP_LOADS)
+        self._endpoints = {
+            "/db/execute": _Endpoint(rqlite_options.STATEMENT_OPTIONS, self._execute),
+            "/db/query": _Endpoint(rqlite_options.QUERY_OPTIONS, self._query),
+            "/db/request": _Endpoint(rqlite_options.STATEMENT_OPTIONS, self._mixed),
+            "/db/load": _Endpoint(rqlite_options.STATEMENT_OPTIONS, self._load),
+            "/boot": _Endpoint(rqlite_options.BOOT_OPTIONS, self._load),
+            "/db/backup": _Endpoint(rqlite_options.BACKUP_OPTIONS, self._backup),
+            "/status": _Endpoint(rqlite_options.STATUS_OPTIONS, _status),
+            "/nodes": _Endpoint(rqlite_options.NODES_OPTIONS, _nodes),
+            "/leader": _Endpoint(rqlite_options.NODES_OPTIONS, _leader),
         }
-        assert self._pages.keys() == ALLOWED_METHODS.keys()
+        assert self._endpoints.keys() == ALLOWED_METHODS.keys()
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Serve one HTTP request; see ``WebHandler``. Raises BodyUnusable."""
-        answer = Answer(response)
+        buffered = BufferedResponse(response)
         try:
-            self._callers.refuse_foreign(request)
-            if request.path == changes.PATH:
+            self._authenticator.reject_cross_origin(request)
+            if request.path == changes.CHANGES_URL_PATH:
                 await self._changes(request, response)
             else:
-                await self._answer(request, answer)
+                await self._dispatch(request, buffered)
         except BodyTooLarge as error:
-            await answer.fail(413, f"{error}: send less at once")
-        except Refused as refused:
-            await answer.refuse(refused)
+            await buffered.send_error(413, f"{error}: send less at once")
+        except GrpcError as refused:
+            await buffered.send_refusal(refused)
         except DqliteError as error:
-            told = Refused(*status_of(error))
-            told.__cause__ = error
-            await answer.refuse(told)
+            refusal = GrpcError(*grpc_status_of(error))
+            refusal.__cause__ = error
+            await buffered.send_refusal(refusal)
 
-    async def _answer(self, request: WebRequest, answer: Answer) -> None:
-        page, methods = self._page(request.path), ALLOWED_METHODS[request.path]
+    async def _dispatch(self, request: WebRequest, response: BufferedResponse) -> None:
+        endpoint, methods = self._find_endpoint(request.path), ALLOWED_METHODS[request.path]
         if request.method not in methods.split(", "):
             is_step_down = (request.method, request.path) == ("POST", "/leader")
-            text = MOVE_LEADER if is_step_down else f"{request.path} takes {methods}"
-            await answer.fail(405, text, [("allow", methods)])
+            text = STEP_DOWN_MESSAGE if is_step_down else f"{request.path} takes {methods}"
+            await response.send_error(405, text, [("allow", methods)])
             return
-        options = Options.of(request.query, page.options)
+        options = UrlOptions.parse(request.query, endpoint.options)
         now_s, timeout_s = asyncio.get_running_loop().time, options.timeout_s
-        began_s = now_s()
-        call = await self._callers.call(request, timeout_s)
+        started_s = now_s()
+        call = await self._authenticator.make_call(request, timeout_s)
 
         async def run(path: str, *arguments: Any) -> Any:
             nonlocal call
             if timeout_s is not None:  # one deadline covers all calls of the request
-                call = replace(call, remaining_s=began_s + timeout_s - now_s())
+                call = replace(call, time_to_deadline_s=started_s + timeout_s - now_s())
             try:
-                return await self._calls.run(self._routes[path], call, *arguments)
-            except Refused as refused:  # log in again if users have changed since the cached login
-                old = isinstance(refused.__cause__, AuthOldRevision)
-                if not old or not self._callers.forget(request):
+                return await self._dispatcher.run(self._routes[path], call, *arguments)
+            except (
+                GrpcError
+            ) as refused:  # log in again if users have changed since the cached login
+                is_stale = isinstance(refused.__cause__, AuthOldRevision)
+                if not is_stale or not self._authenticator.invalidate_login(request):
                     raise
-                if self._routes[path].kind is Kind.BIDI:  # a request stream cannot be replayed
+                if (
+                    self._routes[path].kind is MethodKind.BIDI
+                ):  # a request stream cannot be replayed
                     raise
-            call = await self._callers.call(request, call.remaining_s)
-            return await self._calls.run(self._routes[path], call, *arguments)
+            call = await self._authenticator.make_call(request, call.time_to_deadline_s)
+            return await self._dispatcher.run(self._routes[path], call, *arguments)
 
-        await page.handle(_Asked(request, options, run, answer, self._aside, call))
+        await endpoint.handle(
+            _RequestContext(request, options, run, response, self._executor, call)
+        )
 
-    def _page(self, path: str) -> _Page:
-        if path in self._pages:
-            return self._pages[path]
-        if path in NOT_IMPLEMENTED:
-            raise Refused(Code.UNIMPLEMENTED, f"{path} is not implemented: {NOT_IMPLEMENTED[path]}")
-        known = ", ".join((*self._pages, changes.PATH))
-        raise Refused(Code.NOT_FOUND, f"there is no such path, but {known}")
+    def _find_endpoint(self, path: str) -> _Endpoint:
+        if path in self._endpoints:
+            return self._endpoints[path]
+        if path in UNIMPLEMENTED_PATH_HINTS:
+            raise GrpcError(
+                Code.UNIMPLEMENTED, f"{path} is not implemented: {UNIMPLEMENTED_PATH_HINTS[path]}"
+            )
+        known = ", ".join((*self._endpoints, changes.CHANGES_URL_PATH))
+        raise GrpcError(Code.NOT_FOUND, f"there is no such path, but {known}")
 
     # --- statements -----------------------------------------------------------------------------
-    async def _execute(self, asked: _Asked) -> None:
-        said, is_script = await self._body(asked)
-        if asked.options.is_plain and len(said) == 1 and not is_script:
-            run = await write_one(asked.run, asked.options, asked.answer, said)
+    async def _execute(self, context: _RequestContext) -> None:
+        strings, is_script = await self._read_body(context)
+        if context.options.allows_fast_path and len(strings) == 1 and not is_script:
+            run = await write_one(context.run, context.options, context.response, strings)
             if run is None:
                 return
-            asked = asked._replace(run=run)
-        elif await _redirected(asked):
+            context = context._replace(run=run)
+        elif await _redirect_to_leader(context):
             return
         if is_script:
-            await _answer_script(asked, Statements.write, said)
+            await _respond_to_script(context, HttpStatementRunner.write_each, strings)
         else:
-            together = asked.options.has("transaction") and said
-            await _answer(asked, Statements.write_together if together else Statements.write, said)
+            together = context.options.is_enabled("transaction") and strings
+            await _respond_to_statements(
+                context,
+                HttpStatementRunner.write_atomically
+                if together
+                else HttpStatementRunner.write_each,
+                strings,
+            )
 
-    async def _mixed(self, asked: _Asked) -> None:
-        said, is_script = await self._body(asked)
-        if await _redirected(asked):
+    async def _mixed(self, context: _RequestContext) -> None:
+        strings, is_script = await self._read_body(context)
+        if await _redirect_to_leader(context):
             return
-        await _confirm_leader(asked)
-        is_atomic = asked.options.has("transaction")
-        together = is_atomic and len(said) > 1
+        await _confirm_leader(context)
+        is_atomic = context.options.is_enabled("transaction")
+        together = is_atomic and len(strings) > 1
         # Only the script path detects an older leader, which would ignore qualify_columns.
-        if not (is_script or (together and asked.options.has("qualify_columns"))):
-            run = Statements.read_and_write_together if together else Statements.read_and_write
-            await _answer(asked, run, said)
-        elif await self._aside.run(rqlite_scripts.only_reads, rqlite_steps.steps(said), is_atomic):
-            await _answer_read_script(asked, said)
+        if not (is_script or (together and context.options.is_enabled("qualify_columns"))):
+            run = (
+                HttpStatementRunner.run_mixed_atomically
+                if together
+                else HttpStatementRunner.run_mixed
+            )
+            await _respond_to_statements(context, run, strings)
+        elif await self._executor.run(
+            rqlite_scripts.is_read_only_script, rqlite_steps.split_into_steps(strings), is_atomic
+        ):
+            await _respond_to_read_script(context, strings)
         else:
-            await _answer_script(asked, Statements.read_and_write, said)
+            await _respond_to_script(context, HttpStatementRunner.run_mixed, strings)
 
-    async def _query(self, asked: _Asked) -> None:
-        if asked.request.method == "POST":
-            if "q" in asked.options.said:
-                raise Refused(Code.INVALID_ARGUMENT, "q is for GET: send the query in the body")
-            said, is_script = await self._body(asked)
-        elif asked.options.has("create"):
+    async def _query(self, context: _RequestContext) -> None:
+        if context.request.method == "POST":
+            if "q" in context.options.params:
+                raise GrpcError(Code.INVALID_ARGUMENT, "q is for GET: send the query in the body")
+            strings, is_script = await self._read_body(context)
+        elif context.options.is_enabled("create"):
             # So that following a link cannot.
-            raise Refused(Code.INVALID_ARGUMENT, "a database is made by POST")
-        elif query := asked.options.said.get("q"):
-            said = [pb.Statement(sql=query)]
-            is_script = rqlite_steps.is_script(said)
+            raise GrpcError(Code.INVALID_ARGUMENT, "a database is made by POST")
+        elif query := context.options.params.get("q"):
+            strings = [pb.Statement(sql=query)]
+            is_script = rqlite_steps.is_script(strings)
         else:
-            raise Refused(Code.INVALID_ARGUMENT, "say what to read, as in /db/query?q=SELECT+1")
-        await _confirm_leader(asked)
+            raise GrpcError(Code.INVALID_ARGUMENT, "say what to read, as in /db/query?q=SELECT+1")
+        await _confirm_leader(context)
         if is_script:
-            await _answer_read_script(asked, said)
+            await _respond_to_read_script(context, strings)
             return
-        together = asked.options.has("transaction") and len(said) > 1
-        await _answer(asked, Statements.read_together if together else Statements.read_all, said)
+        together = context.options.is_enabled("transaction") and len(strings) > 1
+        await _respond_to_statements(
+            context,
+            HttpStatementRunner.read_atomically if together else HttpStatementRunner.read_each,
+            strings,
+        )
 
-    async def _body(self, asked: _Asked) -> _Body:
-        body = asked.request.whole
-        if body is None or len(body) > self._most_message_bytes:
-            body = await asked.request.read(self._most_message_bytes)
-        if body.startswith(GZIP_HEAD):
-            body = await self._aside.run(_decompressed, body, self._most_message_bytes)
-        if len(body) < ASIDE_BYTES:
-            return _parsed(body, asked.options)
-        return await self._aside.run(_parsed, body, asked.options)
+    async def _read_body(self, context: _RequestContext) -> _Body:
+        body = context.request.inline_body
+        if body is None or len(body) > self._max_message_bytes:
+            body = await context.request.read(self._max_message_bytes)
+        if body.startswith(GZIP_MAGIC):
+            body = await self._executor.run(_decompress, body, self._max_message_bytes)
+        if len(body) < OFFLOAD_THRESHOLD_BYTES:
+            return _parse_body(body, context.options)
+        return await self._executor.run(_parse_body, body, context.options)
 
     # --- whole databases ------------------------------------------------------------------------
-    async def _load(self, asked: _Asked) -> None:
+    async def _load(self, context: _RequestContext) -> None:
         """Serve /db/load, which takes a SQLite file or a dump, and /boot, which takes a file."""
-        if await _redirected(asked):
+        if await _redirect_to_leader(context):
             return
-        options = Options.of(f"{asked.request.query}&{KEYS_OFF}")
-        results = Results(asked.answer, options)
+        options = UrlOptions.parse(f"{context.request.query}&{FOREIGN_KEYS_OFF_OPTION}")
+        results = ResultsWriter(context.response, options)
         try:
-            await self._audited_load(asked, options, results)
-        except Refused as refused:
-            await results.refuse(refused, 1)
+            await self._audited_load(context, options, results)
+        except GrpcError as refused:
+            await results.end_with_refusal(refused, 1)
         else:
             await results.end()
 
-    async def _audited_load(self, asked: _Asked, options: Options, results: Results) -> None:
-        users, caller = self._callers.users, await self._callers.caller(asked.call)
-        trail = Trail(users.audit, users.book, asked.request.path, asked.call.client)
+    async def _audited_load(
+        self, context: _RequestContext, options: UrlOptions, results: ResultsWriter
+    ) -> None:
+        users, caller = (
+            self._authenticator.auth_service,
+            await self._authenticator.resolve_caller(context.call),
+        )
+        trail = AuditTrail(
+            users.audit, users.cache, context.request.path, context.call.client_address
+        )
         trail.user = "" if caller is None else caller.name
-        record = partial(trail.record_end, LOAD, {"database": options.database})
+        record = partial(trail.record_end, LOAD_EVENT, {"database": options.database})
         try:
-            await self._run_load(asked, options, results)
+            await self._run_load(context, options, results)
         except BaseException as error:
             record(None, error)
             raise
-        record(Outcome.FAILED if results.has_error else Outcome.OK, None)
+        record(AuditOutcome.FAILED if results.has_error else AuditOutcome.OK, None)
 
-    async def _run_load(self, asked: _Asked, options: Options, results: Results) -> None:
+    async def _run_load(
+        self, context: _RequestContext, options: UrlOptions, results: ResultsWriter
+    ) -> None:
         async with self._scratch.for_request() as scratch:
-            load = Load(asked.run, options, results, scratch)
-            upload = await load.receive(asked.request)
-            if await load.is_file(upload):
-                await load.restore(upload)
-            elif asked.request.path == "/boot":
-                raise Refused(Code.INVALID_ARGUMENT, NOT_A_FILE)
+            load = DatabaseLoader(context.run, options, results, scratch)
+            upload = await load.receive_body(context.request)
+            if await load.is_sqlite_file(upload):
+                await load.restore_file(upload)
+            elif context.request.path == "/boot":
+                raise GrpcError(Code.INVALID_ARGUMENT, NOT_A_FILE_MESSAGE)
             else:
                 async with self._dump_loads:
-                    await load.run_dump(upload, self._most_message_bytes)
+                    await load.run_dump(upload, self._max_message_bytes)
 
-    async def _backup(self, asked: _Asked) -> None:
+    async def _backup(self, context: _RequestContext) -> None:
         """Serve /db/backup, watching for revoked permissions until the whole dump is sent."""
-        book, caller = self._callers.users.book, await self._callers.caller(asked.call)
-        require = partial(require_read, database=asked.options.database)
-        async with self._scratch.for_request() as scratch, until_revoked(book, caller, require):
-            await send_backup(asked.run, asked.options, asked.answer, scratch)
+        auth_cache, caller = (
+            self._authenticator.auth_service.cache,
+            await self._authenticator.resolve_caller(context.call),
+        )
+        require = partial(require_read_permission, database=context.options.database)
+        async with (
+            self._scratch.for_request() as scratch,
+            cancel_on_revocation(auth_cache, caller, require),
+        ):
+            await send_backup(context.run, context.options, context.response, scratch)
 
 
-def _parsed(body: bytes, options: Options) -> _Body:
+def _parse_body(body: bytes, options: UrlOptions) -> _Body:
     # An empty array is how rqlite's clients wait for their queued writes.
-    strings = statements(body, may_be_empty=options.has("queue") and options.has("wait"))
+    strings = parse_statements(
+        body, may_be_empty=options.is_enabled("queue") and options.is_enabled("wait")
+    )
     return _Body(strings, rqlite_steps.is_script(strings))
 
 
-def _decompressed(body: bytes, max_bytes: int) -> bytes:
+def _decompress(body: bytes, max_bytes: int) -> bytes:
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
             data = file.read(max_bytes + 1)
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise Refused(Code.INVALID_ARGUMENT, f"cannot decompress the body: {error}") from error
+        raise GrpcError(Code.INVALID_ARGUMENT, f"cannot decompress the body: {error}") from error
     if len(data) > max_bytes:
         raise BodyTooLarge(max_bytes)
     return data
 
 
-class _Asked(NamedTuple):
+class _RequestContext(NamedTuple):
     """One HTTP request with its options, its response, and a way to call routes as its user."""
 
     request: WebRequest
-    options: Options
-    run: Run
-    answer: Answer
-    aside: Aside
-    call: Call
+    options: UrlOptions
+    run: RouteCaller
+    response: BufferedResponse
+    executor: BoundedExecutor
+    call: CallContext
 
-    def statements(self, results: Results) -> Statements:
+    def statements(self, results: ResultsWriter) -> HttpStatementRunner:
         """Return a runner for this request's single statements, which writes to ``results``."""
-        return Statements(self.run, self.options, results, self.aside)
+        return HttpStatementRunner(self.run, self.options, results, self.executor)
 
-    async def say(self, said: Any) -> None:
+    async def send_json(self, value: Any) -> None:
         """Send one JSON value as the whole response."""
-        text = writer(pretty=self.options.has("pretty")).text(said, 0)
-        await self.answer.put(f"{text}\n".encode())
-        await self.answer.end()
+        text = get_json_writer(pretty=self.options.is_enabled("pretty")).encode_value(value, 0)
+        await self.response.write(f"{text}\n".encode())
+        await self.response.end()
 
 
-async def _respond(asked: _Asked, count: int, run: Callable[[Results], Awaitable[None]]) -> None:
+async def _respond(
+    context: _RequestContext, count: int, run: Callable[[ResultsWriter], Awaitable[None]]
+) -> None:
     """Call ``run`` to write the results of ``count`` SQL strings, then end the response."""
-    results = Results(asked.answer, asked.options)
+    results = ResultsWriter(context.response, context.options)
     try:
         await run(results)
-    except Refused as refused:
-        await results.refuse(refused, count)
+    except GrpcError as refused:
+        await results.end_with_refusal(refused, count)
     else:
         await results.end()
 
 
-async def _answer(asked: _Asked, run: RunSingles, said: Sequence[pb.Statement]) -> None:
+async def _respond_to_statements(
+    context: _RequestContext, run: SingleStatementRunner, strings: Sequence[pb.Statement]
+) -> None:
     """Respond to a request in which each SQL string is a single statement."""
-    await _respond(asked, len(said), lambda results: run(asked.statements(results), said))
+    await _respond(context, len(strings), lambda results: run(context.statements(results), strings))
 
 
-async def _answer_script(
-    asked: _Asked, run_singles: RunSingles, said: Sequence[pb.Statement]
+async def _respond_to_script(
+    context: _RequestContext, run_singles: SingleStatementRunner, strings: Sequence[pb.Statement]
 ) -> None:
     """Respond to a script that may write."""
-    steps, is_atomic = rqlite_steps.steps(said), asked.options.has("transaction")
+    steps, is_atomic = (
+        rqlite_steps.split_into_steps(strings),
+        context.options.is_enabled("transaction"),
+    )
     if is_atomic:
-        steps = rqlite_scripts.inside_transaction(steps)
+        steps = rqlite_scripts.adapt_to_url_transaction(steps)
 
-    def run(results: Results) -> Awaitable[None]:
-        script = Script(asked.run, asked.options, results, asked.aside, steps)
+    def run(results: ResultsWriter) -> Awaitable[None]:
+        script = HttpScriptRunner(context.run, context.options, results, context.executor, steps)
         return script.run_atomically() if is_atomic else script.run(run_singles)
 
-    await _respond(asked, len(said), run)
+    await _respond(context, len(strings), run)
 
 
-async def _answer_read_script(asked: _Asked, said: Sequence[pb.Statement]) -> None:
+async def _respond_to_read_script(
+    context: _RequestContext, strings: Sequence[pb.Statement]
+) -> None:
     """Respond to a script that may only read."""
-    steps: list[rqlite_steps.Step] = await asked.aside.run(list, rqlite_steps.steps(said))
+    steps: list[rqlite_steps.ScriptStep] = await context.executor.run(
+        list, rqlite_steps.split_into_steps(strings)
+    )
     await _respond(
-        asked,
-        len(said),
-        lambda results: rqlite_scripts.read_script(asked.statements(results), results, steps),
+        context,
+        len(strings),
+        lambda results: rqlite_scripts.run_read_only_script(
+            context.statements(results), results, steps
+        ),
     )
 
 
-async def _confirm_leader(asked: _Asked) -> None:
+async def _confirm_leader(context: _RequestContext) -> None:
     """Enforce linearizable_timeout: raise Refused unless a quorum confirms the leader in time."""
-    options = asked.options
-    if not options.linearizable_ms or options.consistency != pb.LINEARIZABLE:
+    options = context.options
+    if not options.linearizable_timeout_ms or options.consistency != pb.LINEARIZABLE:
         return
     try:
-        async with asyncio.timeout(options.linearizable_ms / 1000):
-            await asked.run(SQL + "ListDatabases", pb.ListDatabasesRequest())
+        async with asyncio.timeout(options.linearizable_timeout_ms / 1000):
+            await context.run(SQL_PATH_PREFIX + "ListDatabases", pb.ListDatabasesRequest())
     except TimeoutError:
         text = "no quorum confirmed the leader within linearizable_timeout: retry"
-        raise Refused(Code.DEADLINE_EXCEEDED, text) from None
+        raise GrpcError(Code.DEADLINE_EXCEEDED, text) from None
 
 
-async def _redirected(asked: _Asked) -> bool:
+async def _redirect_to_leader(context: _RequestContext) -> bool:
     """Redirect to the leader if this is a follower and the URL has `redirect`; True if so."""
-    if not asked.options.has("redirect"):
+    if not context.options.is_enabled("redirect"):
         return False
-    status = await asked.run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
+    status = await context.run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     if status.leader == status.header.member_id:
         return False
-    leader = await rqlite_cluster.leader(asked.run)
-    place = f"{leader['api_addr']}{asked.request.path}?{asked.request.query}"
-    await asked.answer.fail(301, f"the leader is at {place}", [("location", place)])
+    leader = await rqlite_cluster.find_leader(context.run)
+    location = f"{leader['api_addr']}{context.request.path}?{context.request.query}"
+    await context.response.send_error(301, f"the leader is at {location}", [("location", location)])
     return True
 
 
-async def _status(asked: _Asked) -> None:
-    status: Any = await rqlite_cluster.status(asked.run)
-    key = asked.options.said.get("key", "")
+async def _status(context: _RequestContext) -> None:
+    status: Any = await rqlite_cluster.node_status(context.run)
+    key = context.options.params.get("key", "")
     for name in key.split(".") if key else ():
         if not isinstance(status, Mapping) or name not in status:
-            raise Refused(Code.NOT_FOUND, f"/status has no key {key!r}")
+            raise GrpcError(Code.NOT_FOUND, f"/status has no key {key!r}")
         status = status[name]
-    await asked.say(status)
+    await context.send_json(status)
 
 
-async def _nodes(asked: _Asked) -> None:
-    found = await rqlite_cluster.nodes(asked.run)
-    nodes = [one for one in found if one["voter"] or asked.options.has("nonvoters")]
-    is_list = asked.options.said.get("ver") == "2"  # version 1 returns an object keyed by id
-    await asked.say({"nodes": nodes} if is_list else {one["id"]: one for one in nodes})
+async def _nodes(context: _RequestContext) -> None:
+    members = await rqlite_cluster.list_nodes(context.run)
+    nodes = [one for one in members if one["voter"] or context.options.is_enabled("nonvoters")]
+    is_list = context.options.params.get("ver") == "2"  # version 1 returns an object keyed by id
+    await context.send_json({"nodes": nodes} if is_list else {one["id"]: one for one in nodes})
 
 
-async def _leader(asked: _Asked) -> None:
-    await asked.say(await rqlite_cluster.leader(asked.run))
+async def _leader(context: _RequestContext) -> None:
+    await context.send_json(await rqlite_cluster.find_leader(context.run))

@@ -5,69 +5,71 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from dqlite_py.api.rqlite_statements import Run
+from dqlite_py.api.rqlite_statements import RouteCaller
 from dqlite_py.api.status import Code
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import admin_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
-Node = Mapping[str, Any]
+NodeInfo = Mapping[str, Any]
 
 
-async def nodes(run: Run) -> list[Node]:
+async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
     """Return the members as rqlite nodes. ``reachable`` reflects this member's peer connections."""
     listed = await run("/etcdserverpb.Cluster/MemberList", rpc.MemberListRequest())
     status = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
-    reached = {one.id for one in described.others if one.connected} | {status.header.member_id}
+    reached = {member.id for member in described.others if member.connected} | {
+        status.header.member_id
+    }
     return [
         {
-            "id": f"{one.ID:x}",
-            "name": one.name,
-            "api_addr": next(iter(one.clientURLs), ""),
-            "addr": next(iter(one.peerURLs), "").partition("://")[2],
-            "voter": not one.isLearner,
-            "reachable": one.ID in reached,
-            "leader": status.leader == one.ID,
+            "id": f"{member.ID:x}",
+            "name": member.name,
+            "api_addr": next(iter(member.clientURLs), ""),
+            "addr": next(iter(member.peerURLs), "").partition("://")[2],
+            "voter": not member.isLearner,
+            "reachable": member.ID in reached,
+            "leader": status.leader == member.ID,
         }
-        for one in listed.members
+        for member in listed.members
     ]
 
 
-async def leader(run: Run) -> Node:
+async def find_leader(run: RouteCaller) -> NodeInfo:
     """Return the leader's entry of ``list_nodes``; raise Refused if no leader is known."""
-    for one in await nodes(run):
-        if one["leader"]:
-            return one
-    raise Refused(Code.UNAVAILABLE, "there is no leader at the moment")
+    for node in await list_nodes(run):
+        if node["leader"]:
+            return node
+    raise GrpcError(Code.UNAVAILABLE, "there is no leader at the moment")
 
 
-async def status(run: Run) -> Node:
+async def node_status(run: RouteCaller) -> NodeInfo:
     """Return this member's status, with those fields of rqlite's /status that clients read."""
-    members = await nodes(run)
-    found = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
+    members = await list_nodes(run)
+    response = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
-    own = f"{found.header.member_id:x}"
-    leads = next((one for one in members if one["leader"]), {"id": "", "addr": ""})
+    own_id = f"{response.header.member_id:x}"
+    leader_node = next((node for node in members if node["leader"]), {"id": "", "addr": ""})
     return {
         "build": {"version": described.version},
         "store": {
-            "node_id": own,
-            "leader": {"node_id": leads["id"], "addr": leads["addr"]},
-            "ready": bool(leads["id"]),
+            "node_id": own_id,
+            "leader": {"node_id": leader_node["id"], "addr": leader_node["addr"]},
+            "ready": bool(leader_node["id"]),
             "nodes": [
                 {
-                    "id": one["id"],
-                    "addr": one["addr"],
-                    "suffrage": "Voter" if one["voter"] else "Nonvoter",
+                    "id": node["id"],
+                    "addr": node["addr"],
+                    "suffrage": "Voter" if node["voter"] else "Nonvoter",
                 }
-                for one in members
+                for node in members
             ],
             "raft": {
-                "state": "Leader" if leads["id"] == own else "Follower",
-                "term": found.raftTerm,
-                "commit_index": found.raftIndex,
-                "applied_index": found.raftAppliedIndex,
+                "state": "Leader" if leader_node["id"] == own_id else "Follower",
+                "term": response.raftTerm,
+                "commit_index": response.raftIndex,
+                "applied_index": response.raftAppliedIndex,
             },
             "sqlite3": {"version": described.sqlite},
         },

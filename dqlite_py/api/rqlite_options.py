@@ -10,134 +10,143 @@ from urllib.parse import parse_qsl
 
 from dqlite_py.config import nearest
 from dqlite_py.config.parsing import unsigned_duration_s
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
-from dqlite_py.sql.keyspace import KEYSPACE
+from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 
-DATABASE: Final = "main"
+DEFAULT_DATABASE: Final = "main"
 # These have nothing to change here. Statements run once, on the leader, so they are never parsed
 # and rewritten; a request is forwarded again whenever that is safe; uploads need no chunk size.
-_WITHOUT_EFFECT: Final = ("noparse", "norwrandom", "norwtime", "bypass", "retries", "chunk_kb")
+_IGNORED_OPTIONS: Final = ("noparse", "norwrandom", "norwtime", "bypass", "retries", "chunk_kb")
 # `_` is how browsers' libraries defeat caches. Some clients send `level` and `timings` everywhere.
-_EVERYWHERE: Final = frozenset(
-    ("_", "pretty", "timeout", "redirect", "level", "timings", *_WITHOUT_EFFECT)
+_COMMON_OPTIONS: Final = frozenset(
+    ("_", "pretty", "timeout", "redirect", "level", "timings", *_IGNORED_OPTIONS)
 )
-FOR_STATEMENTS: Final = _EVERYWHERE | {
+STATEMENT_OPTIONS: Final = _COMMON_OPTIONS | {
     "database", "create", "foreign_keys", "transaction", "db_timeout", "queue", "wait",
     "noleader", "freshness", "freshness_strict", "linearizable_timeout", "raft_index",
     "associative", "blob_array", "qualify_columns", "errors",
 }  # fmt: skip
-FOR_URL_QUERY: Final = FOR_STATEMENTS | {"q"}
-FOR_BACKUP: Final = _EVERYWHERE | {"database", "fmt", "vacuum", "compress", "tables", "noleader"}
-FOR_BOOT: Final = _EVERYWHERE | {"database", "create", "raft_index"}
-FOR_NODES: Final = _EVERYWHERE | {"nonvoters", "ver"}
-FOR_STATUS: Final = _EVERYWHERE | {"key"}
+QUERY_OPTIONS: Final = STATEMENT_OPTIONS | {"q"}
+BACKUP_OPTIONS: Final = _COMMON_OPTIONS | {
+    "database",
+    "fmt",
+    "vacuum",
+    "compress",
+    "tables",
+    "noleader",
+}
+BOOT_OPTIONS: Final = _COMMON_OPTIONS | {"database", "create", "raft_index"}
+NODES_OPTIONS: Final = _COMMON_OPTIONS | {"nonvoters", "ver"}
+STATUS_OPTIONS: Final = _COMMON_OPTIONS | {"key"}
 _CHOICES: Final = {"fmt": ("binary", "sql", "delete"), "errors": ("v1", "v2"), "ver": ("1", "2")}
 # Options that affect neither how a single write runs nor the format of a response without rows.
-PLAIN: Final = frozenset(
+FAST_PATH_OPTIONS: Final = frozenset(
     (
         "database", "create", "foreign_keys", "db_timeout", "transaction", "level", "freshness",
         "associative", "blob_array",
     )
 )  # fmt: skip
-OFF: Final = frozenset({"false", "0", "off", "no"})
-_MOST_MS: Final = (1 << 32) - 1
+FALSE_VALUES: Final = frozenset({"false", "0", "off", "no"})
+_MAX_DURATION_MS: Final = (1 << 32) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class UrlOptions:
     """The options in a request's URL. As in rqlite, an option without a value is enabled."""
 
-    said: Mapping[str, str]
-    on: frozenset[str]  # the options whose value is not in FALSE_VALUES
+    params: Mapping[str, str]
+    enabled: frozenset[str]  # the options whose value is not in FALSE_VALUES
     consistency: pb.Consistency.ValueType
-    staleness_ms: int
-    work_ms: int  # for all statements together; 0 means the server's limit
+    max_staleness_ms: int
+    db_timeout_ms: int  # for all statements together; 0 means the server's limit
     timeout_s: float | None  # for the whole request
     connection: pb.Connection  # the connection settings for the statements
-    linearizable_ms: int  # for confirming the leader before a read; 0: the server's own limit
-    is_plain: bool  # a single write may take the fast path
+    linearizable_timeout_ms: (
+        int  # for confirming the leader before a read; 0: the server's own limit
+    )
+    allows_fast_path: bool  # a single write may take the fast path
 
     @classmethod
     @lru_cache(maxsize=256)  # clients repeat a few query strings
-    def of(cls, query: str, supported: frozenset[str] = FOR_STATEMENTS) -> Options:
+    def parse(cls, query: str, supported: frozenset[str] = STATEMENT_OPTIONS) -> UrlOptions:
         """Parse the query of a URL; raise Refused for a bad value or an unsupported name."""
-        said: dict[str, str] = {}
+        params: dict[str, str] = {}
         try:
             for name, value in parse_qsl(query, keep_blank_values=True, errors="strict"):
-                said.setdefault(name, value)
+                params.setdefault(name, value)
         except ValueError:
-            raise Refused(Code.INVALID_ARGUMENT, "the URL's query is not UTF-8") from None
-        _check_names(said, supported)
-        _check_values(said)
-        consistency, staleness_ms = pb.LINEARIZABLE, _ms(said, "freshness")
-        if said.get("level", "").lower() == "none":
+            raise GrpcError(Code.INVALID_ARGUMENT, "the URL's query is not UTF-8") from None
+        _check_names(params, supported)
+        _check_values(params)
+        consistency, staleness_ms = pb.LINEARIZABLE, _duration_ms(params, "freshness")
+        if params.get("level", "").lower() == "none":
             consistency = pb.BOUNDED if staleness_ms else pb.LOCAL
-        timeout_ms = _ms(said, "timeout")
-        on = frozenset(name for name, value in said.items() if value.lower() not in OFF)
+        timeout_ms = _duration_ms(params, "timeout")
+        on = frozenset(name for name, value in params.items() if value.lower() not in FALSE_VALUES)
         # None: the database's default.
-        keys = "foreign_keys" in on if "foreign_keys" in said else None
+        keys = "foreign_keys" in on if "foreign_keys" in params else None
         return cls(
-            said,
+            params,
             on,
             consistency,
             staleness_ms,
-            _ms(said, "db_timeout"),
+            _duration_ms(params, "db_timeout"),
             timeout_ms / 1000 if timeout_ms else None,
             pb.Connection(foreign_keys=keys, qualify_columns="qualify_columns" in on),
-            _ms(said, "linearizable_timeout"),
-            said.keys() <= PLAIN,
+            _duration_ms(params, "linearizable_timeout"),
+            params.keys() <= FAST_PATH_OPTIONS,
         )
 
-    def has(self, name: str) -> bool:
+    def is_enabled(self, name: str) -> bool:
         """Return whether a boolean option is present in the URL and not set to false."""
-        return name in self.on
+        return name in self.enabled
 
     @property
     def database(self) -> str:
         """The name of the database that the request addresses."""
-        return self.said.get("database") or DATABASE
+        return self.params.get("database") or DEFAULT_DATABASE
 
     @property
-    def errors(self) -> str:
+    def error_format(self) -> str:
         """The error format that the client selected, "v1" or "v2"; empty if both are to be sent."""
-        return self.said.get("errors", "").lower()
+        return self.params.get("errors", "").lower()
 
     @property
-    def creates(self) -> bool:
+    def may_create_database(self) -> bool:
         """Whether the request creates its database if the database does not exist."""
-        return self.database == DATABASE or self.has("create")
+        return self.database == DEFAULT_DATABASE or self.is_enabled("create")
 
 
-def _check_names(said: Mapping[str, str], supported: frozenset[str]) -> None:
+def _check_names(params: Mapping[str, str], supported: frozenset[str]) -> None:
     """Reject every option that the endpoint does not implement; rqlite would ignore it."""
-    if "db" in said:
-        raise Refused(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
-    for name in said:
+    if "db" in params:
+        raise GrpcError(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
+    for name in params:
         if name not in supported:
             meant = nearest(name, sorted(supported))
             remedy = f"write {meant}" if meant else "remove it from the URL"
             text = f"the option {name!r} is not supported for this request: {remedy}"
-            raise Refused(Code.INVALID_ARGUMENT, text)
+            raise GrpcError(Code.INVALID_ARGUMENT, text)
 
 
-def _check_values(said: Mapping[str, str]) -> None:
+def _check_values(params: Mapping[str, str]) -> None:
     for name, choices in _CHOICES.items():
-        if said.get(name) and said[name].lower() not in choices:
-            raise Refused(Code.INVALID_ARGUMENT, f"{name} must be one of {', '.join(choices)}")
-    if not re.fullmatch(r"[+-]?\d+", said.get("retries", "0")):
-        raise Refused(Code.INVALID_ARGUMENT, "retries must be an integer")
-    if "freshness_strict" in said and "freshness" not in said:
-        raise Refused(Code.INVALID_ARGUMENT, "freshness_strict needs a limit: add freshness=1s")
-    if "raft_index" in said and said.get("database") == KEYSPACE:
-        text = f"raft_index is not supported for the database {KEYSPACE}: remove it from the URL"
-        raise Refused(Code.INVALID_ARGUMENT, text)
+        if params.get(name) and params[name].lower() not in choices:
+            raise GrpcError(Code.INVALID_ARGUMENT, f"{name} must be one of {', '.join(choices)}")
+    if not re.fullmatch(r"[+-]?\d+", params.get("retries", "0")):
+        raise GrpcError(Code.INVALID_ARGUMENT, "retries must be an integer")
+    if "freshness_strict" in params and "freshness" not in params:
+        raise GrpcError(Code.INVALID_ARGUMENT, "freshness_strict needs a limit: add freshness=1s")
+    if "raft_index" in params and params.get("database") == KEYSPACE_DATABASE:
+        text = f"raft_index is not supported for the database {KEYSPACE_DATABASE}: remove it from the URL"
+        raise GrpcError(Code.INVALID_ARGUMENT, text)
 
 
-def _ms(said: Mapping[str, str], name: str) -> int:
+def _duration_ms(params: Mapping[str, str], name: str) -> int:
     """Return an option's Go duration, such as 1m30s, in milliseconds; 0 if the option is absent."""
-    seconds = unsigned_duration_s(said.get(name, "0"))
+    seconds = unsigned_duration_s(params.get(name, "0"))
     if seconds is None:
-        raise Refused(Code.INVALID_ARGUMENT, f"{name} is a duration, such as 500ms or 1m30s")
-    return max(1, round(min(seconds * 1000, _MOST_MS))) if seconds else 0
+        raise GrpcError(Code.INVALID_ARGUMENT, f"{name} is a duration, such as 500ms or 1m30s")
+    return max(1, round(min(seconds * 1000, _MAX_DURATION_MS))) if seconds else 0

@@ -10,21 +10,21 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import IO, Any, Final, TypeVar
 
-from dqlite_py.http.grpc.service import Code, Refused
-from dqlite_py.loop.aside import Aside
-from dqlite_py.replica.space import NO_ROOM, temporary_room_bytes
+from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.loop.aside import BoundedExecutor
+from dqlite_py.replica.space import NO_SPACE_ERRNOS, available_temporary_bytes
 from dqlite_py.system.disk import OsDisk
 
 T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 << 10
-NO_SPACE: Final = (
+NO_SPACE_MESSAGE: Final = (
     "the server's data directory has too little free space for a temporary copy, and nothing was "
     "changed: free some space and retry"
 )
 
 
-class Scratch:
+class RequestTempFiles:
     """The temporary files of one request. Call the blocking methods through ``run``."""
 
     def __init__(self, directory: str, long_jobs: asyncio.Semaphore) -> None:
@@ -32,16 +32,16 @@ class Scratch:
         self._long_jobs = long_jobs
         self._cleanup = ExitStack()
         # Runs this request's jobs in order, and the cleanup after them.
-        self.worker = Aside(1, for_tenants=True)
+        self.executor = BoundedExecutor(1, for_tenants=True)
         self.is_closed = False  # tells a long job to stop
 
     async def run(self, job: Callable[..., T], *arguments: Any) -> T:
         """Run a job in a worker thread. Raises Refused if the disk is full."""
         try:
-            return await self.worker.run(job, *arguments)
+            return await self.executor.run(job, *arguments)
         except OSError as error:
-            if error.errno in NO_ROOM:
-                raise Refused(Code.RESOURCE_EXHAUSTED, NO_SPACE) from error
+            if error.errno in NO_SPACE_ERRNOS:
+                raise GrpcError(Code.RESOURCE_EXHAUSTED, NO_SPACE_MESSAGE) from error
             raise
 
     async def run_long(self, job: Callable[..., T], *arguments: Any) -> T:
@@ -81,18 +81,18 @@ class Scratch:
 
     def require_space(self, size_bytes: int) -> int:
         """Return the space usable for temporary files; raise Refused if below ``size_bytes``."""
-        usable_bytes = temporary_room_bytes(OsDisk(), str(self._directory))
+        usable_bytes = available_temporary_bytes(OsDisk(), str(self._directory))
         if usable_bytes < size_bytes:
-            raise Refused(Code.RESOURCE_EXHAUSTED, NO_SPACE)
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, NO_SPACE_MESSAGE)
         return usable_bytes
 
     async def close(self) -> None:
         """Remove all files, once the job that may still be running has ended."""
         self.is_closed = True
-        await self.worker.run(self._cleanup.close)
+        await self.executor.run(self._cleanup.close)
 
 
-class ScratchSpace:
+class TempFileSpace:
     """Hands out temporary files in a directory that the server empties when it starts."""
 
     def __init__(self, directory: str) -> None:
@@ -100,9 +100,9 @@ class ScratchSpace:
         self._long_jobs = asyncio.Semaphore(2)
 
     @asynccontextmanager
-    async def for_request(self) -> AsyncIterator[Scratch]:
+    async def for_request(self) -> AsyncIterator[RequestTempFiles]:
         """Yield the files of one request, and remove them afterwards."""
-        scratch = Scratch(self._directory, self._long_jobs)
+        scratch = RequestTempFiles(self._directory, self._long_jobs)
         try:
             yield scratch
         finally:

@@ -16,101 +16,106 @@ from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
 from dqlite_py.api import rqlite_stream
-from dqlite_py.api.rqlite_answer import NOT_RUN, Results
-from dqlite_py.api.rqlite_options import Options
+from dqlite_py.api.rqlite_answer import NOT_RUN_MESSAGE, ResultsWriter
+from dqlite_py.api.rqlite_options import UrlOptions
 from dqlite_py.api.rqlite_statements import (
-    ONLY_READ,
-    SQL,
-    Run,
-    Statements,
+    READ_ONLY_KEYWORDS,
+    SQL_PATH_PREFIX,
+    HttpStatementRunner,
+    RouteCaller,
     create_database,
-    in_vain,
-    require_creatable,
+    dry_run_on_empty_database,
+    require_creatable_database,
 )
 from dqlite_py.api.rqlite_steps import (
-    BEGINS,
-    NESTED_BEGIN,
-    SETS_FOREIGN_KEYS,
-    Nesting,
-    Step,
+    BEGIN_PATTERN,
+    FOREIGN_KEYS_PRAGMA_PATTERN,
+    NESTED_BEGIN_MESSAGE,
+    ScriptStep,
+    TransactionNesting,
     statement_error,
 )
-from dqlite_py.http.grpc.service import Code, Refused
-from dqlite_py.loop.aside import Aside
+from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.loop.aside import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import ENDED, INTERRUPTED, MISUSE, TOO_LARGE
-from dqlite_py.transaction_control import control_of
+from dqlite_py.sqlite.statements import (
+    SQLITE_ABORT_ROLLBACK,
+    SQLITE_INTERRUPT,
+    SQLITE_MISUSE,
+    SQLITE_TOOBIG,
+)
+from dqlite_py.transaction_control import parse_transaction_control
 
-RunSingles = Callable[[Statements, Sequence[pb.Statement]], Awaitable[None]]
+SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
 
-BATCH_STEPS: Final = 1000
-BATCH_CHARACTERS: Final = 256 << 10
-HELD_BYTES_MAX: Final = 32 << 20  # per transaction
-CONSTRAINT: Final = 19
-ABORT: Final = 4
-LEFT_OPEN: Final = (
+MAX_BATCH_STEPS: Final = 1000
+MAX_BATCH_CHARACTERS: Final = 256 << 10
+MAX_BUFFERED_RESULT_BYTES: Final = 32 << 20  # per transaction
+SQLITE_CONSTRAINT: Final = 19
+SQLITE_ABORT: Final = 4
+LEFT_OPEN_MESSAGE: Final = (
     "the transaction was still open at the end of the request and was rolled back: send BEGIN and "
     "COMMIT in one request, or put `transaction` in its URL"
 )
-ROLLED_BACK: Final = "rolled back, because the transaction failed: {0}"
-IN_URL_TRANSACTION: Final = "{0}: remove {1} from the request, or `transaction` from its URL"
-RESULTS_TOO_LARGE: Final = (
-    f"the results of the transaction exceed {HELD_BYTES_MAX >> 20} MiB: ask for fewer rows"
-)
-TOOK_TOO_LONG: Final = "interrupted: the transaction took longer than db_timeout"
-CANNOT_QUALIFY: Final = (
+ROLLED_BACK_MESSAGE: Final = "rolled back, because the transaction failed: {0}"
+URL_TRANSACTION_MESSAGE: Final = "{0}: remove {1} from the request, or `transaction` from its URL"
+RESULTS_TOO_LARGE_MESSAGE: Final = f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: ask for fewer rows"
+DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
+CANNOT_QUALIFY_MESSAGE: Final = (
     "the leader runs an older version without qualify_columns: upgrade it, or remove the option"
 )
 # The error with which a leader of an earlier release rejects a batch.
 _UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it wants"
 
 
-class Steps:
+class StepQueue:
     """The remaining steps of a request. A worker thread parses them, one batch at a time."""
 
-    def __init__(self, source: Iterator[Step], aside: Aside) -> None:
+    def __init__(self, source: Iterator[ScriptStep], executor: BoundedExecutor) -> None:
         self._source = source
-        self._aside = aside
-        self.ready: deque[Step] = deque()
+        self._executor = executor
+        self.parsed: deque[ScriptStep] = deque()
 
-    async def peek(self) -> Step | None:
+    async def peek(self) -> ScriptStep | None:
         """Return the next step without removing it, parsing more if necessary; None at the end."""
-        if not self.ready:
-            self.ready.extend(await self._aside.run(self._parse_batch))
-        return self.ready[0] if self.ready else None
+        if not self.parsed:
+            self.parsed.extend(await self._executor.run(self._parse_batch))
+        return self.parsed[0] if self.parsed else None
 
-    def ordinary(self) -> Iterator[Step]:
+    def leading_plain_steps(self) -> Iterator[ScriptStep]:
         """Yield the parsed steps up to the first that has an error or is transaction control."""
-        return takewhile(lambda step: step.control is None and step.error is None, self.ready)
+        return takewhile(lambda step: step.control is None and step.error is None, self.parsed)
 
-    def between_settings(self) -> Iterator[Step]:
+    def leading_steps_before_pragma(self) -> Iterator[ScriptStep]:
         """Like ``leading_plain_steps``, but also stop at PRAGMA foreign_keys."""
-        return takewhile(lambda step: not SETS_FOREIGN_KEYS.match(step.sql), self.ordinary())
+        return takewhile(
+            lambda step: not FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql), self.leading_plain_steps()
+        )
 
-    def take(self, steps: Iterable[Step]) -> list[pb.Statement]:
+    def pop_statements(self, steps: Iterable[ScriptStep]) -> list[pb.Statement]:
         """Remove the given leading steps from the queue, and return them as Statement messages."""
-        return [self.ready.popleft().statement() for _ in list(steps)]
+        return [self.parsed.popleft().to_statement() for _ in list(steps)]
 
-    async def skip_string(self) -> None:
+    async def skip_rest_of_string(self) -> None:
         """Drop the remaining steps of the current SQL string."""
-        while await self.peek() is not None and not self.ready.popleft().is_last:
+        while await self.peek() is not None and not self.parsed.popleft().ends_string:
             pass
 
-    def _parse_batch(self) -> list[Step]:
+    def _parse_batch(self) -> list[ScriptStep]:
         batch, characters = [], 0
-        for step in islice(self._source, BATCH_STEPS):
+        for step in islice(self._source, MAX_BATCH_STEPS):
             batch.append(step)
             characters += len(step.sql)
-            if characters > BATCH_CHARACTERS:
+            if characters > MAX_BATCH_CHARACTERS:
                 break
         return batch
 
 
-class _Held(NamedTuple):
+class _BufferedResult(NamedTuple):
     """The result or error of one SQL string, buffered until its transaction ends."""
 
     outcome: pb.Result | pb.StatementError
-    timed: dict[str, float]
+    timing: dict[str, float]
 
 
 class _Aborted(Exception):
@@ -121,103 +126,118 @@ class _Aborted(Exception):
         self.error = error
 
 
-class Script:
+class HttpScriptRunner:
     """Runs the steps of one script.
 
     Every method may raise Refused; see ``ResultsWriter.end_with_refusal``.
     """
 
     def __init__(
-        self, run: Run, options: Options, results: Results, aside: Aside, source: Iterator[Step]
+        self,
+        run: RouteCaller,
+        options: UrlOptions,
+        results: ResultsWriter,
+        executor: BoundedExecutor,
+        source: Iterator[ScriptStep],
     ) -> None:
         self._run = run
         self._options = options
         self._results = results
-        self._aside = aside
-        self._statements = Statements(run, options, results, aside)
-        self._steps = Steps(source, aside)
-        self._held: list[_Held] = []
-        self._held_bytes = 0
-        self._batch_steps = BATCH_STEPS
+        self._executor = executor
+        self._statements = HttpStatementRunner(run, options, results, executor)
+        self._steps = StepQueue(source, executor)
+        self._buffered: list[_BufferedResult] = []
+        self._buffered_bytes = 0
+        self._batch_steps = MAX_BATCH_STEPS
         self._string_changes = 0  # rows changed by the latest write of the current string
         self._sends_batches = True  # an older leader takes one statement at a time
-        self._left_s = options.work_ms / 1000 or None  # the rest of db_timeout, for transactions
-        self._began_s = time.perf_counter()  # when the latest call started
+        self._remaining_s = (
+            options.db_timeout_ms / 1000 or None
+        )  # the rest of db_timeout, for transactions
+        self._started_s = time.perf_counter()  # when the latest call started
 
     # --- without `transaction` in the URL ---------------------------------------------------
-    async def run(self, run_singles: RunSingles) -> None:
+    async def run(self, run_singles: SingleStatementRunner) -> None:
         """Run the steps as a SQLite connection in autocommit mode does."""
         while (step := await self._steps.peek()) is not None:
-            self._began_s = time.perf_counter()
-            nesting, error = Nesting(), step.error
+            self._started_s = time.perf_counter()
+            nesting, error = TransactionNesting(), step.error
             if step.control is not None:
                 error = nesting.apply(step.control)
             if error is not None:
-                await self._steps.skip_string()
-                await self._results.fail(error, self._timed())
-                if BEGINS.match(step.sql):  # what follows was not meant to be committed on its own
+                await self._steps.skip_rest_of_string()
+                await self._results.add_error(error, self._timing())
+                if BEGIN_PATTERN.match(
+                    step.sql
+                ):  # what follows was not meant to be committed on its own
                     await self._fail_the_rest()
             elif nesting.is_open:
                 await self._explicit_transaction()
-            elif SETS_FOREIGN_KEYS.match(step.sql):
-                _, value = sqltext.parted(step.sql)
-                self._statements.connection.foreign_keys = sqltext.is_on(value or "")
-                self._hold(pb.Result())
-                await self._report_held()
-            elif step.is_last:
-                singles = takewhile(lambda step: step.is_last, self._steps.between_settings())
-                await run_singles(self._statements, self._steps.take(singles))
+            elif FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql):
+                _, value = sqltext.parse_pragma(step.sql)
+                self._statements.connection.foreign_keys = sqltext.is_pragma_on(value or "")
+                self._buffer_result(pb.Result())
+                await self._flush_buffered()
+            elif step.ends_string:
+                singles = takewhile(
+                    lambda step: step.ends_string, self._steps.leading_steps_before_pragma()
+                )
+                await run_singles(self._statements, self._steps.pop_statements(singles))
             else:
-                leading = takewhile(lambda step: not step.is_last, self._steps.between_settings())
-                error = await self._statements.write_leading(self._steps.take(leading))
+                leading = takewhile(
+                    lambda step: not step.ends_string, self._steps.leading_steps_before_pragma()
+                )
+                error = await self._statements.write_without_results(
+                    self._steps.pop_statements(leading)
+                )
                 if error is not None:
-                    await self._steps.skip_string()
-                    await self._results.fail(error, self._timed())
+                    await self._steps.skip_rest_of_string()
+                    await self._results.add_error(error, self._timing())
 
     async def _explicit_transaction(self) -> None:
         """Run the transaction that the next step begins, and report its results."""
         try:
             await self._in_transaction(self._until_transaction_ends)
         except _Aborted as aborted:
-            self._fail_held(ROLLED_BACK.format(aborted.error.message))
-            await self._report_held()
-            await self._steps.skip_string()
-            await self._results.fail(aborted.error, self._timed())
+            self._fail_buffered(ROLLED_BACK_MESSAGE.format(aborted.error.message))
+            await self._flush_buffered()
+            await self._steps.skip_rest_of_string()
+            await self._results.add_error(aborted.error, self._timing())
             await self._fail_the_rest()
         else:
-            await self._report_held()
+            await self._flush_buffered()
 
     async def _fail_the_rest(self) -> None:
-        not_run = statement_error(f"{NOT_RUN}: an earlier transaction failed", ABORT)
+        not_run = statement_error(f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT)
         while await self._steps.peek() is not None:
-            await self._steps.skip_string()
-            await self._results.fail(not_run)
+            await self._steps.skip_rest_of_string()
+            await self._results.add_error(not_run)
 
-    async def _until_transaction_ends(self, stream: rqlite_stream.Stream) -> None:
-        nesting = Nesting()
+    async def _until_transaction_ends(self, stream: rqlite_stream.InProcessBidiCall) -> None:
+        nesting = TransactionNesting()
         while (step := await self._steps.peek()) is not None:
             control, error = step.control, step.error
             if control is not None:
                 error = nesting.apply(control)
             if control is None and error is None:
-                error, is_open = await self._execute(stream, self._steps.ordinary())
+                error, is_open = await self._execute(stream, self._steps.leading_plain_steps())
                 if error is not None and not is_open:  # by OR ROLLBACK or RAISE(ROLLBACK)
-                    self._void_held()
-                    await self._hold_error(error)
+                    self._void_buffered()
+                    await self._buffer_error(error)
                     return
             elif control is not None and error is None:
                 if not nesting.is_open:
                     if control.verb != "ROLLBACK":
-                        await self._commit(stream, len(self._held) + 1)
-                    self._hold(pb.Result())
+                        await self._commit(stream, len(self._buffered) + 1)
+                    self._buffer_result(pb.Result())
                     return
                 if control.verb == "BEGIN":
-                    self._hold(pb.Result())
+                    self._buffer_result(pb.Result())
                 elif (failure := (await self._execute(stream, [step]))[0]) is not None:
                     raise _Aborted(failure)  # the savepoints are no longer those in ``nesting``
             if error is not None:
-                await self._hold_error(error)
-        self._fail_held(LEFT_OPEN)
+                await self._buffer_error(error)
+        self._fail_buffered(LEFT_OPEN_MESSAGE)
 
     # --- with `transaction` in the URL ------------------------------------------------------
     async def run_atomically(self, *, error_alone: bool = False) -> None:
@@ -229,37 +249,41 @@ class Script:
         try:
             await self._in_transaction(self._until_error)
         except _Aborted as aborted:
-            self._void_held()
+            self._void_buffered()
             if error_alone:
-                self._held.clear()
+                self._buffered.clear()
             elif await self._steps.peek() is None:  # the commit failed
-                del self._held[-1:]
-            self._held.append(_Held(aborted.error, self._timed()))
-        await self._report_held()
+                del self._buffered[-1:]
+            self._buffered.append(_BufferedResult(aborted.error, self._timing()))
+        await self._flush_buffered()
 
-    async def _until_error(self, stream: rqlite_stream.Stream) -> None:
+    async def _until_error(self, stream: rqlite_stream.InProcessBidiCall) -> None:
         while (step := await self._steps.peek()) is not None:
-            error = step.error or (await self._execute(stream, self._steps.ordinary()))[0]
+            error = (
+                step.error or (await self._execute(stream, self._steps.leading_plain_steps()))[0]
+            )
             if error is not None:
                 raise _Aborted(error)
-        await self._commit(stream, len(self._held))
+        await self._commit(stream, len(self._buffered))
 
     # --- one Transact call ------------------------------------------------------------------
     async def _in_transaction(
-        self, body: Callable[[rqlite_stream.Stream], Awaitable[None]]
+        self, body: Callable[[rqlite_stream.InProcessBidiCall], Awaitable[None]]
     ) -> None:
         """Run ``body`` in a transaction, which is rolled back unless ``body`` commits it."""
         begin = pb.TransactRequest.Begin(
             database=self._options.database, connection=self._statements.connection, packs_rows=True
         )
         for may_create in (True, False):
-            async with rqlite_stream.opened(self._run, SQL + "Transact") as stream:
+            async with rqlite_stream.open_bidi_call(
+                self._run, SQL_PATH_PREFIX + "Transact"
+            ) as stream:
                 try:
                     response = await stream.exchange(pb.TransactRequest(begin=begin))
-                except Refused as refused:
+                except GrpcError as refused:
                     if not may_create:
                         raise
-                    require_creatable(refused, self._options)
+                    require_creatable_database(refused, self._options)
                 else:
                     _require_success(response)
                     await body(stream)
@@ -270,20 +294,20 @@ class Script:
         """Create the missing database, unless the first steps would fail on an empty database."""
         await self._steps.peek()
         request = pb.ExecuteRequest()
-        for step in self._steps.ordinary():
-            control = control_of(step.sql)
+        for step in self._steps.leading_plain_steps():
+            control = parse_transaction_control(step.sql)
             if control is not None and control.verb == "ROLLBACK TO":
                 break
-            request.statements.append(step.statement() if control is None else pb.Statement())
-        refusal = await self._aside.run(in_vain, request)
+            request.statements.append(step.to_statement() if control is None else pb.Statement())
+        refusal = await self._executor.run(dry_run_on_empty_database, request)
         if refusal is not None:
             for _ in range(refusal.error.statement):
-                self._hold(pb.Result())
+                self._buffer_result(pb.Result())
             raise _Aborted(refusal.error)
         await create_database(self._run, self._options.database)
 
     async def _execute(
-        self, stream: rqlite_stream.Stream, steps: Iterable[Step]
+        self, stream: rqlite_stream.InProcessBidiCall, steps: Iterable[ScriptStep]
     ) -> tuple[pb.StatementError | None, bool]:
         """Run a batch of the next steps, and buffer the results of those that succeed.
 
@@ -293,24 +317,24 @@ class Script:
         """
         # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
-            pb.Statement() if SETS_FOREIGN_KEYS.match(step.sql) else step.statement()
+            pb.Statement() if FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql) else step.to_statement()
             for step in islice(steps, self._batch_steps if self._sends_batches else 1)
         ]
         response = await self._send(stream, statements)
         # The steps after an error are sent again, so batches shrink where errors are frequent.
         is_complete = len(response.results) == len(statements)
-        self._batch_steps = min(2 * self._batch_steps, BATCH_STEPS) if is_complete else 1
+        self._batch_steps = min(2 * self._batch_steps, MAX_BATCH_STEPS) if is_complete else 1
         for statement, result in zip(statements, response.results, strict=False):
-            self._statements.count(statement, result)
-            self._hold(result)
+            self._statements.update_counters(statement, result)
+            self._buffer_result(result)
         if not response.HasField("error"):
             return None, True
-        if not response.open and response.error.code & 0xFF != CONSTRAINT:
+        if not response.open and response.error.code & 0xFF != SQLITE_CONSTRAINT:
             _require_success(response)
         return response.error, response.open
 
     async def _send(
-        self, stream: rqlite_stream.Stream, statements: list[pb.Statement]
+        self, stream: rqlite_stream.InProcessBidiCall, statements: list[pb.Statement]
     ) -> pb.TransactResponse:
         """Send a batch. An older leader runs only its first statement."""
         if self._sends_batches:
@@ -318,8 +342,8 @@ class Script:
             response = await self._timed_exchange(stream, pb.TransactRequest(batch=batch))
             if response.results or response.error.message != _UNKNOWN_REQUEST:
                 return response
-            if self._options.has("qualify_columns"):
-                raise _Aborted(statement_error(CANNOT_QUALIFY, MISUSE))
+            if self._options.is_enabled("qualify_columns"):
+                raise _Aborted(statement_error(CANNOT_QUALIFY_MESSAGE, SQLITE_MISUSE))
             self._sends_batches = False
         response = await self._timed_exchange(stream, pb.TransactRequest(execute=statements[0]))
         if not response.HasField("error"):
@@ -327,84 +351,88 @@ class Script:
         return response
 
     async def _timed_exchange(
-        self, stream: rqlite_stream.Stream, request: pb.TransactRequest
+        self, stream: rqlite_stream.InProcessBidiCall, request: pb.TransactRequest
     ) -> pb.TransactResponse:
-        self._began_s = time.perf_counter()
+        self._started_s = time.perf_counter()
         try:
-            async with asyncio.timeout(self._left_s):
+            async with asyncio.timeout(self._remaining_s):
                 response: pb.TransactResponse = await stream.exchange(request)
         except TimeoutError:
-            raise _Aborted(statement_error(TOOK_TOO_LONG, INTERRUPTED)) from None
-        if self._left_s is not None:
-            self._left_s -= time.perf_counter() - self._began_s
+            raise _Aborted(statement_error(DB_TIMEOUT_MESSAGE, SQLITE_INTERRUPT)) from None
+        if self._remaining_s is not None:
+            self._remaining_s -= time.perf_counter() - self._started_s
         return response
 
-    async def _commit(self, stream: rqlite_stream.Stream, results: int) -> None:
+    async def _commit(self, stream: rqlite_stream.InProcessBidiCall, results: int) -> None:
         """Commit; ``results`` is how many results of the response depend on the outcome."""
-        self._began_s = time.perf_counter()
-        self._results.writing = max(1, results)
+        self._started_s = time.perf_counter()
+        self._results.writes_in_flight = max(1, results)
         response = await stream.exchange(pb.TransactRequest(commit=pb.TransactRequest.Commit()))
-        self._results.writing = 0
+        self._results.writes_in_flight = 0
         _require_success(response)
-        self._results.wrote = True
-        self._results.saw(response.version)
+        self._results.has_written = True
+        self._results.observe_version(response.version)
 
     # --- results that are buffered until their transaction ends -----------------------------------
-    def _hold(self, result: pb.Result) -> None:
+    def _buffer_result(self, result: pb.Result) -> None:
         """Remove the step that just succeeded, and buffer its result if it ends a SQL string."""
-        step = self._steps.ready[0]
+        step = self._steps.parsed[0]
         self._string_changes = result.rows_affected or self._string_changes
-        if step.is_last:
+        if step.ends_string:
             if step.control is not None and step.control.verb == "COMMIT" and self._string_changes:
                 result.rows_affected = self._string_changes  # of "BEGIN; INSERT ...; COMMIT"
                 result.last_insert_rowid = self._statements.connection.last_insert_rowid
             self._string_changes = 0
-            self._held_bytes += result.ByteSize()
-            if self._held_bytes > HELD_BYTES_MAX and result.columns:
-                raise _Aborted(statement_error(RESULTS_TOO_LARGE, TOO_LARGE))
-            self._held.append(_Held(result, self._timed()))
-        self._steps.ready.popleft()
+            self._buffered_bytes += result.ByteSize()
+            if self._buffered_bytes > MAX_BUFFERED_RESULT_BYTES and result.columns:
+                raise _Aborted(statement_error(RESULTS_TOO_LARGE_MESSAGE, SQLITE_TOOBIG))
+            self._buffered.append(_BufferedResult(result, self._timing()))
+        self._steps.parsed.popleft()
 
-    async def _hold_error(self, error: pb.StatementError) -> None:
-        await self._steps.skip_string()
+    async def _buffer_error(self, error: pb.StatementError) -> None:
+        await self._steps.skip_rest_of_string()
         self._string_changes = 0
-        self._held.append(_Held(error, self._timed()))
+        self._buffered.append(_BufferedResult(error, self._timing()))
 
-    def _void_held(self) -> None:
+    def _void_buffered(self) -> None:
         """Empty the buffered results of a failed transaction, since it changed nothing."""
         self._replace_successes(pb.Result())
 
-    def _fail_held(self, message: str) -> None:
-        self._replace_successes(statement_error(message, ABORT))
+    def _fail_buffered(self, message: str) -> None:
+        self._replace_successes(statement_error(message, SQLITE_ABORT))
 
     def _replace_successes(self, outcome: pb.Result | pb.StatementError) -> None:
-        self._held = [
-            held._replace(outcome=outcome) if isinstance(held.outcome, pb.Result) else held
-            for held in self._held
+        self._buffered = [
+            buffered._replace(outcome=outcome)
+            if isinstance(buffered.outcome, pb.Result)
+            else buffered
+            for buffered in self._buffered
         ]
 
-    async def _report_held(self) -> None:
-        held, self._held = self._held, []
-        self._held_bytes = self._string_changes = 0
-        for outcome, timed in held:
+    async def _flush_buffered(self) -> None:
+        buffered, self._buffered = self._buffered, []
+        self._buffered_bytes = self._string_changes = 0
+        for outcome, timing in buffered:
             if isinstance(outcome, pb.Result):
-                await self._statements.report(outcome, timed)
+                await self._statements.add_write_result(outcome, timing)
             else:
-                await self._results.fail(outcome, timed)
+                await self._results.add_error(outcome, timing)
 
-    def _timed(self) -> dict[str, float]:
-        return self._results.timed(self._began_s)
+    def _timing(self) -> dict[str, float]:
+        return self._results.timing_fields(self._started_s)
 
 
 def _require_success(response: pb.TransactResponse) -> None:
     """Raise for the error of a response that has ended the transaction without a commit."""
-    if response.error.code == ENDED:  # the same request may succeed if it is sent again
-        raise Refused(Code.UNAVAILABLE, response.error.message)
+    if (
+        response.error.code == SQLITE_ABORT_ROLLBACK
+    ):  # the same request may succeed if it is sent again
+        raise GrpcError(Code.UNAVAILABLE, response.error.message)
     if response.HasField("error"):
         raise _Aborted(response.error)
 
 
-def inside_transaction(steps: Iterable[Step]) -> Iterator[Step]:
+def adapt_to_url_transaction(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep]:
     """Adapt steps to run inside the transaction that the URL option `transaction` opens.
 
     BEGIN, COMMIT and ROLLBACK become errors. Savepoint statements run as ordinary statements.
@@ -412,43 +440,45 @@ def inside_transaction(steps: Iterable[Step]) -> Iterator[Step]:
     for step in steps:
         verb = None if step.control is None else step.control.verb
         if verb in {"BEGIN", "COMMIT", "ROLLBACK"}:
-            reason = NESTED_BEGIN if verb == "BEGIN" else "cannot end the transaction early"
-            error = statement_error(IN_URL_TRANSACTION.format(reason, verb))
-            yield Step(step.sql, step.is_last, error=error)
+            reason = NESTED_BEGIN_MESSAGE if verb == "BEGIN" else "cannot end the transaction early"
+            error = statement_error(URL_TRANSACTION_MESSAGE.format(reason, verb))
+            yield ScriptStep(step.sql, step.ends_string, error=error)
         else:
             yield step._replace(control=None)
 
 
-def only_reads(steps: Iterable[Step], is_atomic: bool) -> bool:
+def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
     """Return whether a script only reads.
 
     Transaction control counts as reading unless ``is_atomic``.
     """
     return all(
-        not is_atomic if step.control else sqltext.first_word(step.sql) in ONLY_READ
+        not is_atomic if step.control else sqltext.first_word(step.sql) in READ_ONLY_KEYWORDS
         for step in steps
     )
 
 
-async def read_script(statements: Statements, results: Results, steps: Sequence[Step]) -> None:
+async def run_read_only_script(
+    statements: HttpStatementRunner, results: ResultsWriter, steps: Sequence[ScriptStep]
+) -> None:
     """Run a read-only script on one snapshot, which also isolates any transaction in it."""
-    began_s, nesting = time.perf_counter(), Nesting()
-    queries = (step.statement() for step in steps if step.control is None)
-    responses = iter(await statements.snapshot(queries))
+    started_s, nesting = time.perf_counter(), TransactionNesting()
+    queries = (step.to_statement() for step in steps if step.control is None)
+    responses = iter(await statements.query_snapshot(queries))
     failure: pb.StatementError | None = None  # of the current string
     for number, step in enumerate(steps, 1):
-        found = next(responses) if step.control is None else None
+        response = next(responses) if step.control is None else None
         if failure is None:
             failure = step.error if step.control is None else nesting.apply(step.control)
-        if failure is None and found is not None and found.HasField("error"):
-            failure = found.error
+        if failure is None and response is not None and response.HasField("error"):
+            failure = response.error
         if failure is None and number == len(steps) and nesting.is_open:
-            failure = statement_error(LEFT_OPEN, ABORT)
-        if not step.is_last:
+            failure = statement_error(LEFT_OPEN_MESSAGE, SQLITE_ABORT)
+        if not step.ends_string:
             continue
         if failure is not None:
-            found, failure = pb.QueryResponse(error=failure), None
-        if found is None:
-            await results.add(results.timed(began_s))
+            response, failure = pb.QueryResponse(error=failure), None
+        if response is None:
+            await results.add_result(results.timing_fields(started_s))
         else:
-            await statements.report_read(found, began_s)
+            await statements.add_read_result(response, started_s)

@@ -12,38 +12,45 @@ from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.dry_run import refusal_by_new
-from dqlite_py.sqlite.statements import ERROR
+from dqlite_py.sqlite.dry_run import dry_run_on_empty_database
+from dqlite_py.sqlite.statements import SQLITE_ERROR
 from dqlite_py.sqltext import statement_pattern
-from dqlite_py.transaction_control import MAY_CONTROL, TOKEN, Control, control_of
+from dqlite_py.transaction_control import (
+    TOKEN,
+    TRANSACTION_CONTROL_START,
+    TransactionControl,
+    parse_transaction_control,
+)
 
-RANGE: Final = 25
-NESTED_BEGIN: Final = "cannot start a transaction within a transaction"  # SQLite's text
-_VARIABLES_MAX: Final = 32766  # SQLite's limit
-BEGINS: Final = statement_pattern(r"(?:begin|savepoint)\b")
-SETS_FOREIGN_KEYS: Final = statement_pattern(r"pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]")
+SQLITE_RANGE: Final = 25
+NESTED_BEGIN_MESSAGE: Final = "cannot start a transaction within a transaction"  # SQLite's text
+_MAX_VARIABLES: Final = 32766  # SQLite's limit
+BEGIN_PATTERN: Final = statement_pattern(r"(?:begin|savepoint)\b")
+FOREIGN_KEYS_PRAGMA_PATTERN: Final = statement_pattern(
+    r"pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]"
+)
 
 
-class Step(NamedTuple):
+class ScriptStep(NamedTuple):
     """One statement of a script, with its parameters."""
 
     sql: str
-    is_last: bool
+    ends_string: bool
     parameters: Sequence[pb.Parameters] = ()
-    control: Control | None = None
+    control: TransactionControl | None = None
     error: pb.StatementError | None = None  # if set, the step fails with it instead of running
 
-    def statement(self) -> pb.Statement:
+    def to_statement(self) -> pb.Statement:
         """Return the step as a Statement message."""
         return pb.Statement(sql=self.sql, parameters=self.parameters)
 
 
-def statement_error(message: str, code: int = ERROR) -> pb.StatementError:
+def statement_error(message: str, code: int = SQLITE_ERROR) -> pb.StatementError:
     """Build a StatementError like those of SQLite, for an error that the server detects itself."""
     return pb.StatementError(code=code, message=message, offset=-1)
 
 
-def placeholders(sql: str) -> tuple[int, dict[int, str]]:
+def parse_placeholders(sql: str) -> tuple[int, dict[int, str]]:
     """Return the number of a statement's parameters, and the names of the named ones by position.
 
     Positions start at 0 and follow SQLite's numbering. Names are returned without their prefix
@@ -56,7 +63,7 @@ def placeholders(sql: str) -> tuple[int, dict[int, str]]:
         if text == "?":
             count += 1
         elif token.lastgroup == "numbered":
-            count = max(count, min(int(text[1:].lstrip("0")[:6] or 0), _VARIABLES_MAX))
+            count = max(count, min(int(text[1:].lstrip("0")[:6] or 0), _MAX_VARIABLES))
         elif token.lastgroup == "named" and text not in positions:
             positions[text] = count
             count += 1
@@ -69,50 +76,50 @@ def is_script(strings: Iterable[pb.Statement]) -> bool:
     PRAGMA foreign_keys counts too, if another statement follows to which it applies.
     """
     has_setting = False
-    for one in strings:
-        sql = one.sql
-        if SETS_FOREIGN_KEYS.match(sql):
+    for string in strings:
+        sql = string.sql
+        if FOREIGN_KEYS_PRAGMA_PATTERN.match(sql):
             has_setting = True
-        elif has_setting or MAY_CONTROL.match(sql):
+        elif has_setting or TRANSACTION_CONTROL_START.match(sql):
             return True
         if ";" in sql and (end := sqltext.statement_end(sql)) and not sqltext.is_empty(sql[end:]):
             return True
     return False
 
 
-def steps(strings: Iterable[pb.Statement]) -> Iterator[Step]:
+def split_into_steps(strings: Iterable[pb.Statement]) -> Iterator[ScriptStep]:
     """Split SQL strings into steps. Each string yields at least one step."""
-    for one in strings:
-        parts = list(sqltext.split(one.sql)) or [""]
-        given = one.parameters[0] if one.parameters else pb.Parameters()
-        if given.positional and (len(parts) > 1 or control_of(parts[0])):
+    for string in strings:
+        parts = list(sqltext.split_statements(string.sql)) or [""]
+        given = string.parameters[0] if string.parameters else pb.Parameters()
+        if given.positional and (len(parts) > 1 or parse_transaction_control(parts[0])):
             yield from _with_shared_values(parts, given.positional)
             continue
         for number, sql in enumerate(parts, 1):
-            parameters: Sequence[pb.Parameters] = one.parameters
+            parameters: Sequence[pb.Parameters] = string.parameters
             if given.named and len(parts) > 1:
-                _, names = placeholders(sql)
+                _, names = parse_placeholders(sql)
                 named = {name: given.named[name] for name in names.values() if name in given.named}
                 parameters = [pb.Parameters(named=named)]
             yield _step(sql, parameters, is_last=number == len(parts))
 
 
-def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> Step:
-    control = control_of(sql)
-    if control is None and BEGINS.match(sql):
-        refusal = refusal_by_new([(sql, ())], is_late=bool)  # for SQLite's own message
+def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> ScriptStep:
+    control = parse_transaction_control(sql)
+    if control is None and BEGIN_PATTERN.match(sql):
+        refusal = dry_run_on_empty_database([(sql, ())], is_late=bool)  # for SQLite's own message
         message = f"syntax error in {sql!r:.100}" if refusal is None else refusal.message
-        return Step(sql, is_last, error=statement_error(message))
-    return Step(sql, is_last, parameters, control)
+        return ScriptStep(sql, is_last, error=statement_error(message))
+    return ScriptStep(sql, is_last, parameters, control)
 
 
-def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterator[Step]:
+def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterator[ScriptStep]:
     """Give each statement as many of the positional values as it has placeholders."""
-    counts = [placeholders(sql)[0] for sql in parts]
+    counts = [parse_placeholders(sql)[0] for sql in parts]
     if sum(counts) != len(values):
         message = f"parameters do not fit: {sum(counts)} placeholders, but {len(values)} values"
-        begin = next(filter(BEGINS.match, parts), "")
-        yield Step(begin, is_last=True, error=statement_error(message, RANGE))
+        begin = next(filter(BEGIN_PATTERN.match, parts), "")
+        yield ScriptStep(begin, ends_string=True, error=statement_error(message, SQLITE_RANGE))
         return
     remaining = iter(values)
     for number, (sql, count) in enumerate(zip(parts, counts, strict=True), 1):
@@ -120,7 +127,7 @@ def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterato
         yield _step(sql, parameters, is_last=number == len(parts))
 
 
-class Nesting:
+class TransactionNesting:
     """Tracks the open transaction and the savepoints of one script, by SQLite's rules."""
 
     def __init__(self) -> None:
@@ -133,22 +140,22 @@ class Nesting:
         """Whether a transaction is open."""
         return self._began or bool(self._savepoints)
 
-    def apply(self, control: Control) -> pb.StatementError | None:
+    def apply(self, control: TransactionControl) -> pb.StatementError | None:
         """Apply a transaction control statement, or return SQLite's error if it is invalid."""
         verb = control.verb
         if verb == "BEGIN":
             if self.is_open:
-                return statement_error(NESTED_BEGIN)
+                return statement_error(NESTED_BEGIN_MESSAGE)
             self._began = True
         elif verb in {"COMMIT", "ROLLBACK"}:
             if not self.is_open:
                 return statement_error(f"cannot {verb.lower()} - no transaction is active")
             self._began, self._savepoints = False, []
-        elif self._has(control.key):
-            control.apply_to(self._savepoints)
+        elif self._has(control.savepoint_key):
+            control.update_savepoints(self._savepoints)
         elif verb == "SAVEPOINT":
-            self._oldest[control.key] = len(self._savepoints)
-            control.apply_to(self._savepoints)
+            self._oldest[control.savepoint_key] = len(self._savepoints)
+            control.update_savepoints(self._savepoints)
         else:
             return statement_error(f"no such savepoint: {control.savepoint}")
         return None

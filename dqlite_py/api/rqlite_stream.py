@@ -7,14 +7,16 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from dqlite_py.api.rqlite_statements import Run
+from dqlite_py.api.rqlite_statements import RouteCaller
 from dqlite_py.errors import TransactionEnded
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 
-ENDED_EARLY: Final = "the server rolled the transaction back, and nothing was committed: retry"
+ENDED_EARLY_MESSAGE: Final = (
+    "the server rolled the transaction back, and nothing was committed: retry"
+)
 
 
-class Stream:
+class InProcessBidiCall:
     """The client side of a bidirectional call whose handler sends one response for each request."""
 
     def __init__(self) -> None:
@@ -27,12 +29,12 @@ class Stream:
         self._is_waiting = True
         self._requests.put_nowait(request)
         response = await self._responses.get()
-        if isinstance(response, Refused):
+        if isinstance(response, GrpcError):
             raise response
         self._is_waiting = False
         return response
 
-    async def serve(self, run: Run, path: str) -> None:
+    async def run_handler(self, run: RouteCaller, path: str) -> None:
         """Run the call's handler until it returns."""
 
         async def requests() -> AsyncIterator[Any]:
@@ -41,12 +43,12 @@ class Stream:
 
         try:
             await run(path, requests(), self._responses.put)
-        except Refused as refused:
+        except GrpcError as refused:
             is_rolled_back = isinstance(refused.__cause__, TransactionEnded)  # by a leader change
-            retry = Refused(Code.UNAVAILABLE, ENDED_EARLY)
+            retry = GrpcError(Code.UNAVAILABLE, ENDED_EARLY_MESSAGE)
             self._responses.put_nowait(retry if is_rolled_back else refused)
         else:
-            self._responses.put_nowait(Refused(Code.UNAVAILABLE, ENDED_EARLY))
+            self._responses.put_nowait(GrpcError(Code.UNAVAILABLE, ENDED_EARLY_MESSAGE))
 
     def close(self, handler: asyncio.Task[None]) -> None:
         """End the call. The handler rolls back whatever it has not committed."""
@@ -57,11 +59,11 @@ class Stream:
 
 
 @asynccontextmanager
-async def opened(run: Run, path: str) -> AsyncIterator[Stream]:
+async def open_bidi_call(run: RouteCaller, path: str) -> AsyncIterator[InProcessBidiCall]:
     """Start a bidirectional call of the route at ``path``, and end it with the block."""
-    stream, failure = Stream(), None
+    stream, failure = InProcessBidiCall(), None
     async with asyncio.TaskGroup() as tasks:
-        handler = tasks.create_task(stream.serve(run, path))
+        handler = tasks.create_task(stream.run_handler(run, path))
         try:
             yield stream
         except Exception as error:  # raised below, without an ExceptionGroup

@@ -9,34 +9,39 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, cast
 
-from dqlite_py.api.calls import Calls
+from dqlite_py.api.calls import CallDispatcher
 from dqlite_py.api.routes import Route
 from dqlite_py.config import Endpoint, ServingConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.http.budget import Budget
-from dqlite_py.http.client_port import Bind, ClientPort, PortSetting, keep_alive
+from dqlite_py.http.budget import RequestMemoryBudget
+from dqlite_py.http.client_port import (
+    ClientPort,
+    ClientPortConfig,
+    ListenerConfig,
+    enable_tcp_keepalive,
+)
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import GrpcLimits, GrpcService
 from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.h2.settings import H2Limits
-from dqlite_py.http.h2_protocol import H2Setting, H2Times
+from dqlite_py.http.h2_protocol import H2Config, H2Timeouts
 from dqlite_py.http.web import WebHandler
 from dqlite_py.system import open_files
-from dqlite_py.system.listening import BACKLOG, listen_at
-from dqlite_py.system.memory import available_bytes
+from dqlite_py.system.listening import LISTEN_BACKLOG, listen_at
+from dqlite_py.system.memory import memory_limit_bytes
 
 if TYPE_CHECKING:
     from dqlite_py.http.h1 import Http1Protocol, TaskStarter
 
 REQUEST_OVERHEAD_BYTES = 512 * 1024  # etcd behaviour: added to the request limit on receipt
-CONNECTION_BYTES = 20 << 10  # measured memory use with HTTP/2
+IDLE_CONNECTION_BYTES = 20 << 10  # measured memory use with HTTP/2
 STREAM_QUEUE_BYTES = 16 * 1024  # small, because thousands of watch streams may stall at once
-MOST_CONNECTIONS = 256
-SQL_PATHS = ("/dqlite.v1.SQL/", "/db/", "/boot")
+MAX_HTTP_CONNECTIONS = 256
+SQL_PATH_PREFIXES = ("/dqlite.v1.SQL/", "/db/", "/boot")
 TLS_HANDSHAKE_TIMEOUT_S = 10.0
 
 
-class ClientServer:
+class ClientPortServer:
     """Serves the client port: the routes over gRPC, and all other requests through ``web``.
 
     Methods that are not in the route table are UNIMPLEMENTED. ``ended`` is called with a short
@@ -47,7 +52,7 @@ class ClientServer:
         self,
         routes: Mapping[str, Route],
         web: WebHandler,
-        calls: Calls,
+        dispatcher: CallDispatcher,
         ended: Callable[[str], None],
         *,
         max_request_bytes: int,
@@ -58,23 +63,25 @@ class ClientServer:
             stream_queue_bytes=STREAM_QUEUE_BYTES,
         )
         methods = {path.encode(): route for path, route in routes.items()}
-        memory_bytes = available_bytes()
+        memory_bytes = memory_limit_bytes()
         share_bytes = max(memory_bytes // 16, 4 * limits.max_message_bytes)
-        budget = Budget(min(limits.partial_bytes, share_bytes))
-        service = GrpcService(methods, calls, limits, budget)
+        budget = RequestMemoryBudget(min(limits.max_incomplete_request_bytes, share_bytes))
+        service = GrpcService(methods, dispatcher, limits, budget)
         settings = settings or ServingConfig()
         h2 = H2Limits(
             max_concurrent_streams=settings.max_concurrent_streams,
-            ping_interval_s=settings.ping_min_interval_s,
+            min_ping_interval_s=settings.ping_min_interval_s,
         )
-        times = H2Times(
+        times = H2Timeouts(
             ping_interval_s=settings.ping_interval_s, ping_timeout_s=settings.ping_timeout_s
         )
-        setting = H2Setting(service, web, calls.failed, h2, times, SQL_PATHS)
+        setting = H2Config(service, web, dispatcher.failed, h2, times, SQL_PATH_PREFIXES)
         self._reuse_port = settings.reuse_port
         self._port = ClientPort(
-            PortSetting(
-                setting, ended, connections=connection_limits(open_files.allowed(), memory_bytes)
+            ClientPortConfig(
+                setting,
+                ended,
+                connection_limits=connection_limits(open_files.current_limit(), memory_bytes),
             )
         )
         self.connections = self._port.connections
@@ -87,15 +94,15 @@ class ClientServer:
         Secure endpoints use ``tls``. Raises StartRefused, naming the flag ``setting``, if an
         address cannot be bound.
         """
-        places = [(one.host, one.port) for one in endpoints if not one.is_unix]
-        binds: list[Bind] = []
+        places = [(item.host, item.port) for item in endpoints if not item.is_unix]
+        binds: list[ListenerConfig] = []
         try:
             for endpoint in endpoints:
                 binds.append(await self._bind(endpoint, tls, places))  # noqa: PERF401 - closed below
             return await self._port.start(binds)
         except OSError as error:
-            for one in (one for bind in binds for one in bind.sockets):
-                one.close()
+            for item in (item for bind in binds for item in bind.sockets):
+                item.close()
             raise StartRefused(
                 reason=f"cannot listen for clients on {error.filename}: {error.strerror}; "
                 f"choose another --{setting}"
@@ -103,18 +110,18 @@ class ClientServer:
 
     async def _bind(
         self, endpoint: Endpoint, tls: ssl.SSLContext | None, places: Sequence[tuple[str, int]]
-    ) -> Bind:
-        context = tls if endpoint.secure else None
-        assert context is not None or not endpoint.secure
+    ) -> ListenerConfig:
+        context = tls if endpoint.uses_tls else None
+        assert context is not None or not endpoint.uses_tls
         if endpoint.is_unix:
-            return Bind(path=endpoint.path, tls=context)
+            return ListenerConfig(path=endpoint.path, tls=context)
         host, port = endpoint.host, endpoint.port
         try:
-            sockets = await listen_at(host, port, beside=places, reuse_port=self._reuse_port)
+            sockets = await listen_at(host, port, all_addresses=places, reuse_port=self._reuse_port)
         except OSError as error:
             error.filename = endpoint.address
             raise
-        return Bind(host, port, tls=context, sockets=tuple(sockets))
+        return ListenerConfig(host, port, tls=context, sockets=tuple(sockets))
 
     async def stop(self, grace_s: float) -> None:
         """Accept no new calls, let running ones finish for ``grace_s``, then cancel them."""
@@ -128,12 +135,14 @@ def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:
     so a connection flood would otherwise stop one member after another. Idle connections may also
     take at most an eighth of ``memory_bytes``.
     """
-    usual = ConnectionLimits()
-    connections = min(usual.connections, files // 3, memory_bytes // 8 // CONNECTION_BYTES)
+    defaults = ConnectionLimits()
+    connections = min(
+        defaults.max_connections, files // 3, memory_bytes // 8 // IDLE_CONNECTION_BYTES
+    )
     return replace(
-        usual,
-        connections=connections,
-        connections_of_address=min(usual.connections_of_address, connections // 2),
+        defaults,
+        max_connections=connections,
+        max_connections_per_address=min(defaults.max_connections_per_address, connections // 2),
     )
 
 
@@ -173,25 +182,25 @@ class HttpServer:
         """
         ports = []
         loop = asyncio.get_running_loop()
-        places = [_place(address) for address in addresses]
+        places = [_split_address(address) for address in addresses]
         for address, place in zip(addresses, places, strict=True):
             try:
-                sockets = await listen_at(*place, beside=places, reuse_port=self._reuse_port)
+                sockets = await listen_at(*place, all_addresses=places, reuse_port=self._reuse_port)
             except OSError as error:
                 await self.stop()
                 raise StartRefused(
                     reason=f"cannot listen for HTTP on {address}: {error.strerror}; choose "
                     f"another --{self._setting}"
                 ) from None
-            for one in sockets:
+            for sock in sockets:
                 server = await loop.create_server(
-                    lambda: _Counted(self, self._protocol(owner, tls is not None)),
-                    sock=one,
-                    backlog=BACKLOG,
+                    lambda: _AdmittingProtocol(self, self._protocol(owner, tls is not None)),
+                    sock=sock,
+                    backlog=LISTEN_BACKLOG,
                     ssl=tls,
                     ssl_handshake_timeout=None if tls is None else TLS_HANDSHAKE_TIMEOUT_S,
                 )
-                keep_alive(server)
+                enable_tcp_keepalive(server)
                 self._servers.append(server)
             ports.append(int(self._servers[-1].sockets[0].getsockname()[1]))
         return ports
@@ -217,43 +226,51 @@ class HttpServer:
 
         Return False if the server has stopped, or is full of busy connections.
         """
-        if self._stopped or (len(self._open) >= MOST_CONNECTIONS and not self._made_room()):
+        if self._stopped or (
+            len(self._open) >= MAX_HTTP_CONNECTIONS and not self._evict_idle_connection()
+        ):
             return False
         self._open[protocol] = None
         return True
 
-    def _made_room(self) -> bool:
+    def _evict_idle_connection(self) -> bool:
         """Close one idle connection, and return whether there was one.
 
         The oldest connection that never sent a request goes first, then the longest idle.
         """
-        quiet = next((one for one in self._open if not one.asked), None)
-        idle = [(one.idle_since_s, one) for one in self._open if one.idle_since_s is not None]
-        if quiet is None and not idle:
+        unused = next(
+            (connection for connection in self._open if not connection.has_made_request), None
+        )
+        idle = [
+            (connection.idle_since_s, connection)
+            for connection in self._open
+            if connection.idle_since_s is not None
+        ]
+        if unused is None and not idle:
             return False
-        least = quiet or min(idle, key=itemgetter(0))[1]
-        del self._open[least]
-        least.close()
+        victim = unused or min(idle, key=itemgetter(0))[1]
+        del self._open[victim]
+        victim.close()
         return True
 
     # --- Http1Observer -------------------------------------------------------------------------
-    def answered(self, status: int) -> None:
+    def on_response(self, status: int) -> None:
         """Do nothing: responses on the HTTP-only ports are not counted in the metrics."""
 
-    def cut(self, reason: str) -> None:
+    def on_client_dropped(self, reason: str) -> None:
         """Do nothing: aborted connections on the HTTP-only ports are not counted in the metrics."""
 
-    def closed(self, protocol: Http1Protocol) -> None:
+    def on_closed(self, protocol: Http1Protocol) -> None:
         """Remove a closed connection from the set of open ones."""
         self._open.pop(protocol, None)
 
 
-def _place(address: str) -> tuple[str, int]:
+def _split_address(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
-class _Counted(asyncio.Protocol):
+class _AdmittingProtocol(asyncio.Protocol):
     """Passes a new connection to its HTTP protocol if the server admits it, else aborts it."""
 
     def __init__(self, server: HttpServer, protocol: Http1Protocol) -> None:

@@ -8,32 +8,37 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from dqlite_py.api.audit import audited, event_of
-from dqlite_py.api.feed import FeedCall
+from dqlite_py.api.audit import audit_event_for, with_audit
+from dqlite_py.api.feed import ChangesHandler
 from dqlite_py.api.routes import (
     Access,
-    AsCaller,
-    Call,
+    CallContext,
     Route,
-    Send,
-    always,
-    route,
+    RunAsCaller,
+    SendResponse,
+    always_on_learner,
+    make_route,
+    routes_by_path,
     send_with_timeout,
-    table,
 )
-from dqlite_py.auth.grants import until_revoked
+from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import OutcomeUnknown
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.access import may_read, require_query, require_read, require_write
-from dqlite_py.sql.keyspace import KEYSPACE
+from dqlite_py.sql.access import (
+    may_read,
+    require_query_permission,
+    require_read_permission,
+    require_write_permission,
+)
+from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.redaction import redact
 from dqlite_py.sql.service import SqlService
 from dqlite_py.system.audit import AuditLog
 
-PIECE_BYTES: Final = 64 << 10
+BACKUP_CHUNK_BYTES: Final = 64 << 10
 _SQL: Final = "/dqlite.v1.SQL/"
 _REVOKED_IN_COMMIT: Final = (
     "dqlite: the permission was revoked during the commit, so the restore may or may not have "
@@ -41,18 +46,18 @@ _REVOKED_IN_COMMIT: Final = (
 )
 
 
-class _SqlCalls:
+class _SqlHandlers:
     """Handlers of the SQL service.
 
     They end a stream whose permission is revoked, and redact responses to users who may write but
     not read.
     """
 
-    def __init__(self, service: SqlService, as_caller: AsCaller) -> None:
+    def __init__(self, service: SqlService, as_caller: RunAsCaller) -> None:
         self._service = service
         self._as_caller = as_caller
 
-    async def execute(self, request: pb.ExecuteRequest, call: Call) -> pb.ExecuteResponse:
+    async def execute(self, request: pb.ExecuteRequest, call: CallContext) -> pb.ExecuteResponse:
         response = await self._service.execute(request, call.caller)
         if call.caller is not None and self._is_write_only(call.caller, request.database):
             failed = [response.error] if response.HasField("error") else []
@@ -63,51 +68,55 @@ class _SqlCalls:
         return response
 
     def _is_write_only(self, caller: Caller, database: str) -> bool:
-        state = self._service.book.state
+        state = self._service.auth_cache.state
         current = Caller(caller.name, state.revision)
-        return database != KEYSPACE and not may_read(state, current, database)
+        return database != KEYSPACE_DATABASE and not may_read(state, current, database)
 
-    async def interrupt(self, request: pb.InterruptRequest, call: Call) -> pb.InterruptResponse:
+    async def interrupt(
+        self, request: pb.InterruptRequest, call: CallContext
+    ) -> pb.InterruptResponse:
         await self._service.interrupt(request.database, request.idempotency_key, call.caller)
         return pb.InterruptResponse()
 
-    async def query(self, request: pb.QueryRequest, send: Send, call: Call) -> None:
+    async def query(self, request: pb.QueryRequest, send: SendResponse, call: CallContext) -> None:
         """Stream a query's result as fast as the client reads it.
 
         Raises NotRead if the client stalls.
         """
         await self._as_caller(call, partial(self._query, request, send))
 
-    async def _query(self, request: pb.QueryRequest, send: Send, caller: Caller | None) -> None:
-        book = self._service.book
-        first = book.state
+    async def _query(
+        self, request: pb.QueryRequest, send: SendResponse, caller: Caller | None
+    ) -> None:
+        auth_cache = self._service.auth_cache
+        first = auth_cache.state
 
         def require(state: AuthState, current: Caller | None) -> None:
-            if request.database == KEYSPACE:
-                state.require_reads_of(first, current)
+            if request.database == KEYSPACE_DATABASE:
+                state.require_same_read_access(first, current)
             else:
-                require_query(state, current, request)
+                require_query_permission(state, current, request)
 
-        async with until_revoked(book, caller, require):
-            found = await self._service.query(request, caller)
+        async with cancel_on_revocation(auth_cache, caller, require):
+            result = await self._service.query(request, caller)
             try:
-                async for piece in found.pieces():
-                    await send_with_timeout(send, piece)
+                async for chunk in result.responses():
+                    await send_with_timeout(send, chunk)
             finally:
-                found.close()
+                result.close()
 
-    def read(self, request: pb.QueryRequest, call: Call) -> Awaitable[pb.QueryResponse]:
-        return self._service.read(request, call.caller)
+    def read(self, request: pb.QueryRequest, call: CallContext) -> Awaitable[pb.QueryResponse]:
+        return self._service.query_unary(request, call.caller)
 
     async def transact(
-        self, requests: AsyncIterator[pb.TransactRequest], send: Send, call: Call
+        self, requests: AsyncIterator[pb.TransactRequest], send: SendResponse, call: CallContext
     ) -> None:
         """Respond to each request in order, until the transaction ends or the client leaves."""
-        conversation, database = self._service.conversation(), ""
+        transaction, database = self._service.create_transaction_proxy(), ""
 
         async def step(request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
-            ask = conversation.go_on if conversation.open else conversation.begin
-            response = await ask(request, caller)
+            handle = transaction.forward if transaction.is_open else transaction.begin
+            response = await handle(request, caller)
             if response.HasField("error") and caller and self._is_write_only(caller, database):
                 redact([response.error], request.batch.statements or [request.execute])
             return response
@@ -118,31 +127,38 @@ class _SqlCalls:
                 response = await self._as_caller(call, partial(step, request))
                 response.sequence = request.sequence
                 await send(response)
-                if not conversation.open:
+                if not transaction.is_open:
                     return
         finally:
-            await conversation.give_up()
+            await transaction.abort()
 
-    async def backup(self, request: pb.BackupRequest, send: Send, call: Call) -> None:
+    async def backup(
+        self, request: pb.BackupRequest, send: SendResponse, call: CallContext
+    ) -> None:
         """Stream a database file in chunks, with its SHA-256 in the last.
 
         Raises NotRead if the client stalls.
         """
-        book, require = self._service.book, partial(require_read, database=request.database)
+        auth_cache, require = (
+            self._service.auth_cache,
+            partial(require_read_permission, database=request.database),
+        )
 
         async def download(caller: Caller | None) -> None:
-            async with until_revoked(book, caller, require):
+            async with cancel_on_revocation(auth_cache, caller, require):
                 await self._backup(request, send, caller)
 
         await self._as_caller(call, download)
 
-    async def _backup(self, request: pb.BackupRequest, send: Send, caller: Caller | None) -> None:
+    async def _backup(
+        self, request: pb.BackupRequest, send: SendResponse, caller: Caller | None
+    ) -> None:
         copy = await self._service.backup(request.database, caller, local=request.local)
         try:
             left_bytes = copy.size_bytes
             async for chunk in copy.chunks():
-                for at in range(0, len(chunk), PIECE_BYTES):
-                    data = chunk[at : at + PIECE_BYTES]
+                for at in range(0, len(chunk), BACKUP_CHUNK_BYTES):
+                    data = chunk[at : at + BACKUP_CHUNK_BYTES]
                     left_bytes -= len(data)
                     sha256 = b"" if left_bytes else copy.sha256
                     await send_with_timeout(send, pb.BackupResponse(data=data, sha256=sha256))
@@ -150,24 +166,26 @@ class _SqlCalls:
             copy.close()
 
     async def restore(
-        self, requests: AsyncIterator[pb.RestoreRequest], send: Send, call: Call
+        self, requests: AsyncIterator[pb.RestoreRequest], send: SendResponse, call: CallContext
     ) -> None:
         """Respond to each request in order, until the restore ends or the client disconnects."""
-        upload, book = self._service.restores.upload(), self._service.book
+        upload, auth_cache = self._service.restores.create_proxy(), self._service.auth_cache
         is_committing = False
 
         async def step(request: pb.RestoreRequest, caller: Caller | None) -> pb.RestoreResponse:
             nonlocal is_committing
-            is_first = not upload.open
+            is_first = not upload.is_open
             is_committing = request.HasField("commit")
             try:
-                response = await upload.step(request, caller)
+                response = await upload.forward(request, caller)
             except AuthRefusal:
                 is_committing = False
                 raise
-            if is_first and upload.open:
-                require = partial(require_write, database=request.begin.database)
-                await revocation.enter_async_context(until_revoked(book, caller, require))
+            if is_first and upload.is_open:
+                require = partial(require_write_permission, database=request.begin.database)
+                await revocation.enter_async_context(
+                    cancel_on_revocation(auth_cache, caller, require)
+                )
             return response
 
         try:
@@ -175,71 +193,82 @@ class _SqlCalls:
                 async for request in requests:
                     response = await self._as_caller(call, partial(step, request))
                     await send(response)
-                    if not upload.open:
+                    if not upload.is_open:
                         return
         except PermissionDenied:
             if is_committing:
-                raise Refused(Code.ABORTED, _REVOKED_IN_COMMIT) from OutcomeUnknown()
+                raise GrpcError(Code.ABORTED, _REVOKED_IN_COMMIT) from OutcomeUnknown()
             raise
         finally:
             await upload.abort()
 
     async def create(
-        self, request: pb.CreateDatabaseRequest, _call: Call
+        self, request: pb.CreateDatabaseRequest, _call: CallContext
     ) -> pb.CreateDatabaseResponse:
-        return await self._service.create(request)
+        return await self._service.create_database(request)
 
-    async def set_quota(self, request: pb.SetQuotaRequest, _call: Call) -> pb.SetQuotaResponse:
+    async def set_quota(
+        self, request: pb.SetQuotaRequest, _call: CallContext
+    ) -> pb.SetQuotaResponse:
         return await self._service.set_quota(request)
 
-    async def drop(self, request: pb.DropDatabaseRequest, _call: Call) -> pb.DropDatabaseResponse:
-        return await self._service.drop(request)
+    async def drop(
+        self, request: pb.DropDatabaseRequest, _call: CallContext
+    ) -> pb.DropDatabaseResponse:
+        return await self._service.drop_database(request)
 
-    async def listed(
-        self, _request: pb.ListDatabasesRequest, call: Call
+    async def list_databases(
+        self, _request: pb.ListDatabasesRequest, call: CallContext
     ) -> pb.ListDatabasesResponse:
-        return await self._service.listed(call.caller)
+        return await self._service.list_databases(call.caller)
 
 
-def owned(service: SqlService, audit: AuditLog) -> dict[str, Route]:
+def embedded_routes(service: SqlService, audit: AuditLog) -> dict[str, Route]:
     """Return the SQL routes for the program that embeds this member.
 
     They bypass the access gate and trust ``Call.caller``, but administrative calls are still
     audited.
     """
 
-    async def as_said(call: Call, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
+    async def as_named_caller(
+        call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /
+    ) -> Any:
         return await work(call.caller)
 
-    return table(
-        replace(one, handler=audited(one, one.handler, audit, service.book))
-        if event_of(one)
-        else one
-        for one in routes(service, as_said)
+    return routes_by_path(
+        replace(route, handler=with_audit(route, route.handler, audit, service.auth_cache))
+        if audit_event_for(route)
+        else route
+        for route in routes(service, as_named_caller)
     )
 
 
-def routes(service: SqlService, as_caller: AsCaller) -> list[Route]:
+def routes(service: SqlService, as_caller: RunAsCaller) -> list[Route]:
     """Return the routes of dqlite.v1.SQL. Streaming handlers authenticate through ``as_caller``."""
-    calls = _SqlCalls(service, as_caller)
+    handlers = _SqlHandlers(service, as_caller)
     # Streams are PUBLIC at the gate, because the service authorizes them itself, perhaps
     # repeatedly.
     return [
-        route(_SQL + "Execute", calls.execute, Access.JUDGED),
-        route(_SQL + "Interrupt", calls.interrupt, Access.JUDGED),
-        route(_SQL + "Query", calls.query, Access.ANYBODY),
-        route(_SQL + "Read", calls.read, Access.JUDGED, at_once=service.read_encoded),
-        route(_SQL + "Transact", calls.transact, Access.ANYBODY),
-        route(_SQL + "Backup", calls.backup, Access.ANYBODY),
-        route(_SQL + "Restore", calls.restore, Access.ANYBODY),
-        route(
-            _SQL + "Changes",
-            FeedCall(service.feeds, as_caller).changes,
-            Access.ANYBODY,
-            learner_serves=always,
+        make_route(_SQL + "Execute", handlers.execute, Access.SERVICE_AUTHORIZES),
+        make_route(_SQL + "Interrupt", handlers.interrupt, Access.SERVICE_AUTHORIZES),
+        make_route(_SQL + "Query", handlers.query, Access.PUBLIC),
+        make_route(
+            _SQL + "Read",
+            handlers.read,
+            Access.SERVICE_AUTHORIZES,
+            fast_path=service.query_unary_encoded,
         ),
-        route(_SQL + "CreateDatabase", calls.create, Access.ROOT_UNJUDGED),
-        route(_SQL + "SetQuota", calls.set_quota, Access.ROOT_UNJUDGED),
-        route(_SQL + "DropDatabase", calls.drop, Access.ROOT_UNJUDGED),
-        route(_SQL + "ListDatabases", calls.listed, Access.JUDGED),
+        make_route(_SQL + "Transact", handlers.transact, Access.PUBLIC),
+        make_route(_SQL + "Backup", handlers.backup, Access.PUBLIC),
+        make_route(_SQL + "Restore", handlers.restore, Access.PUBLIC),
+        make_route(
+            _SQL + "Changes",
+            ChangesHandler(service.feeds, as_caller).stream_changes,
+            Access.PUBLIC,
+            allowed_on_learner=always_on_learner,
+        ),
+        make_route(_SQL + "CreateDatabase", handlers.create, Access.ROOT_GATE_ONLY),
+        make_route(_SQL + "SetQuota", handlers.set_quota, Access.ROOT_GATE_ONLY),
+        make_route(_SQL + "DropDatabase", handlers.drop, Access.ROOT_GATE_ONLY),
+        make_route(_SQL + "ListDatabases", handlers.list_databases, Access.SERVICE_AUTHORIZES),
     ]

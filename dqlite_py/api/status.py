@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.sql import feed, keys
 from dqlite_py.sqlite.statements import StatementError
 
-__all__ = ["INTERNAL", "STATUS", "Code", "in_go", "status_of"]
+__all__ = ["INTERNAL_STATUS", "STATUS_BY_ERROR", "Code", "go_code_name", "grpc_status_of"]
 
-STATUS: dict[type[errors.DqliteError], tuple[Code, str]] = {
+STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     # the outcome is unknown
     errors.OutcomeUnknown: (Code.UNAVAILABLE, "etcdserver: request timed out"),
     errors.LeaderChanged: (Code.UNAVAILABLE, "etcdserver: leader changed"),
@@ -248,25 +248,25 @@ STATUS: dict[type[errors.DqliteError], tuple[Code, str]] = {
     errors.AuthenticationFailed: (Code.UNAUTHENTICATED, "dqlite: authentication failed"),
 }
 
-INTERNAL = (Code.INTERNAL, "internal error")
+INTERNAL_STATUS = (Code.INTERNAL, "internal error")
 
 
-def status_of(error: BaseException) -> tuple[Code, str]:
+def grpc_status_of(error: BaseException) -> tuple[Code, str]:
     """Return the gRPC code and message for an error that a handler raised.
 
     The error's nearest base class in the table decides. An error with no entry is INTERNAL, and the
     client gets no details. A ``Refused`` carries its own code and message.
     """
-    if isinstance(error, Refused):
+    if isinstance(error, GrpcError):
         return error.code, error.text
     for cls in type(error).__mro__:
-        found = STATUS.get(cls)
-        if found is not None:
-            return found
-    return INTERNAL
+        status = STATUS_BY_ERROR.get(cls)
+        if status is not None:
+            return status
+    return INTERNAL_STATUS
 
 
-def in_go(code: Code) -> str:
+def go_code_name(code: Code) -> str:
     """Return a status code's name as grpc-go and etcd's dashboards spell it, like NotFound."""
     if code is Code.CANCELLED:
         return "Canceled"

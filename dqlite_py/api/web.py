@@ -9,32 +9,32 @@ from urllib.parse import parse_qs
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.records import dataclass
 
-PLAIN_TEXT = "text/plain; charset=utf-8"
-JSON = "application/json"
+TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
+JSON_CONTENT_TYPE = "application/json"
 ANY_ORIGIN = ("*",)
 ANY_HOST = ("*",)
-NOT_MEANT = "this server has no such name: use TLS, or add the name to --host-whitelist"
-PAGE_BODY_BYTES = 64 * 1024  # pages need no body, but a client may send one
+UNKNOWN_HOST_MESSAGE = "this server has no such name: use TLS, or add the name to --host-whitelist"
+MAX_PAGE_BODY_BYTES = 64 * 1024  # pages need no body, but a client may send one
 
 # Exactly etcd's values, because browsers compare them with what a script wants to send.
 CORS_METHODS = "POST, GET, OPTIONS, PUT, DELETE"
 CORS_HEADERS = "accept, content-type, authorization"
 
 Headers = list[tuple[str, str]]
-Query = Mapping[str, Sequence[str]]
+QueryParams = Mapping[str, Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class PageResponse:
     """The complete HTTP response of a simple page, such as /health."""
 
     body: bytes
     status: int = 200
-    content_type: str = PLAIN_TEXT
+    content_type: str = TEXT_CONTENT_TYPE
     headers: tuple[tuple[str, str], ...] = ()
 
 
-Page = Callable[[Query], Awaitable[Answer]]
+PageHandler = Callable[[QueryParams], Awaitable[PageResponse]]
 
 
 class PathHandler(Protocol):
@@ -61,7 +61,7 @@ class WebApp:
 
     def __init__(
         self,
-        pages: Mapping[str, Page],
+        pages: Mapping[str, PageHandler],
         gateway: PathHandler | None = None,
         origins: Collection[str] = (),
         hosts: Collection[str] = ANY_HOST,
@@ -75,9 +75,9 @@ class WebApp:
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Serve one HTTP request; see ``WebHandler``."""
-        if not request.secure and not self._is_meant(request):
-            await request.read(PAGE_BODY_BYTES)
-            await send(response, refusal(421, NOT_MEANT))
+        if not request.secure and not self._is_allowed_host(request):
+            await request.read(MAX_PAGE_BODY_BYTES)
+            await send_page(response, error_page(421, UNKNOWN_HOST_MESSAGE))
             return
         if self._origins:
             response = _WithHeaders(response, self._cors(request))
@@ -89,18 +89,18 @@ class WebApp:
                 await handler(request, response)
                 return
         # So that the response does not precede the end of the request.
-        await request.read(PAGE_BODY_BYTES)
-        await send(response, await self._page(request))
+        await request.read(MAX_PAGE_BODY_BYTES)
+        await send_page(response, await self._page(request))
 
-    async def _page(self, request: WebRequest) -> Answer:
+    async def _page(self, request: WebRequest) -> PageResponse:
         page = self._pages.get(request.path)
         if page is None:
-            return refusal(404, "404 page not found")
+            return error_page(404, "404 page not found")
         if request.method not in {"GET", "HEAD"}:
-            return refusal(405, "Method Not Allowed", ("allow", "GET"))
+            return error_page(405, "Method Not Allowed", ("allow", "GET"))
         return await page(parse_qs(request.query, keep_blank_values=True))
 
-    def _is_meant(self, request: WebRequest) -> bool:
+    def _is_allowed_host(self, request: WebRequest) -> bool:
         """Return whether the request's Host header is one of the allowed ``hosts``."""
         if "*" in self._hosts:
             return True
@@ -134,14 +134,14 @@ class _WithHeaders:
         await self._response.start(status, [*self._headers, *headers], body_bytes=body_bytes)
 
 
-def refusal(status: int, text: str, *headers: tuple[str, str]) -> Answer:
+def error_page(status: int, text: str, *headers: tuple[str, str]) -> PageResponse:
     """Return a plain-text error response in the format of etcd's pages."""
     more = (("x-content-type-options", "nosniff"), *headers)
-    return Answer(f"{text}\n".encode(), status, PLAIN_TEXT, more)
+    return PageResponse(f"{text}\n".encode(), status, TEXT_CONTENT_TYPE, more)
 
 
-async def send(response: WebResponse, answer: Answer) -> None:
+async def send_page(response: WebResponse, page_response: PageResponse) -> None:
     """Send a page's status, headers and body."""
-    headers = [("content-type", answer.content_type), *answer.headers]
-    await response.start(answer.status, headers, body_bytes=len(answer.body))
-    await response.write(answer.body)
+    headers = [("content-type", page_response.content_type), *page_response.headers]
+    await response.start(page_response.status, headers, body_bytes=len(page_response.body))
+    await response.write(page_response.body)

@@ -17,33 +17,33 @@ from ipaddress import ip_address
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
-from dqlite_py.api.routes import Call
+from dqlite_py.api.routes import CallContext
 from dqlite_py.auth.refusals import AuthNotEnabled, InvalidAuthToken
 from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.state import Caller
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.system.audit import Outcome
+from dqlite_py.system.audit import AuditOutcome
 
-BASIC = "basic "
-MOST_LOGINS = 1000
-FOREIGN = "a page of another site may not ask here: name its origin in --cors"
-UNKNOWN_NAME = (
+BASIC_AUTH_PREFIX = "basic "
+MAX_CACHED_LOGINS = 1000
+CROSS_ORIGIN_MESSAGE = "a page of another site may not ask here: name its origin in --cors"
+UNKNOWN_HOST_MESSAGE = (
     "in a browser this server has to be called by its address, or by a name that it knows:"
     " --host-whitelist='*,NAME'"
 )
 
 
-class _Login:
+class _CachedLogin:
     """The token that was issued for one user name and password."""
 
     def __init__(self) -> None:
         self.token = ""
-        self.turn = asyncio.Lock()  # hashing is slow, so concurrent requests share one login
+        self.lock = asyncio.Lock()  # hashing is slow, so concurrent requests share one login
 
 
-class WebCallers:
+class HttpAuthenticator:
     """Turns an HTTP request's credentials into a ``Call`` that the access gate can authenticate.
 
     A password is verified once. Its token is then cached under an HMAC of the credentials, with a
@@ -51,45 +51,49 @@ class WebCallers:
     """
 
     def __init__(
-        self, users: AuthService, origins: Collection[str], hosts: Collection[str] = ()
+        self, auth_service: AuthService, origins: Collection[str], hosts: Collection[str] = ()
     ) -> None:
         """``origins`` are the sites whose pages may send requests; "*" allows only gateway reads.
 
         ``hosts`` are this server's host names, in lower case.
         """
-        self.users = users
+        self.auth_service = auth_service
         self._origins = frozenset(origins) - {"*"}
         self._any_origin_reads = "*" in origins
         self._hosts = frozenset(hosts) | {"localhost"}
         self._key = secrets.token_bytes(32)
-        self._logins: dict[bytes, _Login] = {}  # least recently used first
+        self._logins: dict[bytes, _CachedLogin] = {}  # least recently used first
         # Unverified credentials stay apart, so that wrong ones cannot evict a login. An entry lasts
         # as long as a request waits for it.
-        self._pending: WeakValueDictionary[bytes, _Login] = WeakValueDictionary()
+        self._pending: WeakValueDictionary[bytes, _CachedLogin] = WeakValueDictionary()
 
-    def refuse_foreign(self, request: WebRequest) -> None:
+    def reject_cross_origin(self, request: WebRequest) -> None:
         """Raise Refused if the request comes, or may come, from a web page of another site."""
-        headers, why = request.headers, ""
+        headers, message = request.headers, ""
         origin = headers.get("origin", "")
         if origin:
-            if origin not in self._origins and not self._is_own(request, origin):
+            if origin not in self._origins and not self._is_own_origin(request, origin):
                 # This may be the server's own page, under a host name that the server does not
                 # know.
                 is_same = origin == f"http://{headers.get('host', '')}"
-                why = UNKNOWN_NAME if is_same else FOREIGN
+                message = UNKNOWN_HOST_MESSAGE if is_same else CROSS_ORIGIN_MESSAGE
         elif request.method not in {"GET", "HEAD"}:
             if headers.get("sec-fetch-site", "none") not in {"none", "same-origin"}:
-                why = FOREIGN
+                message = CROSS_ORIGIN_MESSAGE
         # Following a link from any page is allowed: a GET changes nothing, and that page cannot
         # read the response.
-        elif "accept-language" in headers and self._may_be_led_here(request):
-            why = UNKNOWN_NAME
-        if why:
-            reason = "ForeignOrigin" if why == FOREIGN else "UnknownHost"
-            self.users.audit.record(
-                "request", Outcome.DENIED, client=request.client, reason=reason, origin=origin
+        elif "accept-language" in headers and self._may_be_dns_rebinding(request):
+            message = UNKNOWN_HOST_MESSAGE
+        if message:
+            reason = "ForeignOrigin" if message == CROSS_ORIGIN_MESSAGE else "UnknownHost"
+            self.auth_service.audit.record(
+                "request",
+                AuditOutcome.DENIED,
+                client=request.client_address,
+                reason=reason,
+                origin=origin,
             )
-            raise Refused(Code.PERMISSION_DENIED, why)
+            raise GrpcError(Code.PERMISSION_DENIED, message)
 
     def check_gateway_origin(self, request: WebRequest, *, only_reads: bool) -> None:
         """Apply ``reject_cross_origin`` to a request for etcd's JSON gateway, with two exceptions.
@@ -101,9 +105,9 @@ class WebCallers:
         if request.secure and request.certificate_name is None:
             return
         if not (only_reads and self._any_origin_reads):
-            self.refuse_foreign(request)
+            self.reject_cross_origin(request)
 
-    def _may_be_led_here(self, request: WebRequest) -> bool:
+    def _may_be_dns_rebinding(self, request: WebRequest) -> bool:
         """Return whether the request may come from a page that uses DNS rebinding.
 
         A browser normally names the requesting page's site in Origin or Sec-Fetch-Site, but not
@@ -119,13 +123,13 @@ class WebCallers:
             return True
         # A host whose origin is listed in --cors is trusted too.
         origin = f"http://{request.headers.get('host', '')}"
-        return not self._is_ours(host) and origin not in self._origins
+        return not self._is_own_host(host) and origin not in self._origins
 
-    def _is_ours(self, host: str) -> bool:
+    def _is_own_host(self, host: str) -> bool:
         """Return whether ``host`` is an IP address or a configured name of this server."""
         return host in self._hosts or _is_address(host)
 
-    def _is_own(self, request: WebRequest, origin: str) -> bool:
+    def _is_own_origin(self, request: WebRequest, origin: str) -> bool:
         """Return whether a page with this origin was served by this server.
 
         The owner of a domain can point it at our address after a browser has loaded their page (DNS
@@ -133,71 +137,77 @@ class WebCallers:
         match the name.
         """
         try:
-            said = urlsplit(origin)
-            host = said.hostname or ""
+            parts = urlsplit(origin)
+            host = parts.hostname or ""
         except ValueError:
             return False
-        if not host or said.netloc != request.headers.get("host", ""):
+        if not host or parts.netloc != request.headers.get("host", ""):
             return False
-        return said.scheme == "https" or self._is_ours(host)
+        return parts.scheme == "https" or self._is_own_host(host)
 
-    async def call(self, request: WebRequest, remaining_s: float | None = None) -> Call:
+    async def make_call(self, request: WebRequest, remaining_s: float | None = None) -> CallContext:
         """Build a ``Call`` with the request's credentials, exchanging a password for a token.
 
         Raises the errors of ``AuthService.authenticate``.
         """
-        said = request.headers.get("authorization", "")
+        header = request.headers.get("authorization", "")
         metadata: dict[str, str | bytes] = {}
-        if said[: len(BASIC)].lower() != BASIC:
-            if said:
-                metadata["authorization"] = said
-        elif not self.users.book.is_off:
+        if header[: len(BASIC_AUTH_PREFIX)].lower() != BASIC_AUTH_PREFIX:
+            if header:
+                metadata["authorization"] = header
+        elif not self.auth_service.cache.is_auth_disabled:
             with suppress(AuthNotEnabled):  # it has just been disabled
                 metadata["authorization"] = await self._token(
-                    said[len(BASIC) :].strip(), request.client
+                    header[len(BASIC_AUTH_PREFIX) :].strip(), request.client_address
                 )
-        return Call(metadata, remaining_s, request.certificate_name, request.client)
+        return CallContext(metadata, remaining_s, request.certificate_name, request.client_address)
 
-    async def caller(self, call: Call) -> Caller | None:
+    async def resolve_caller(self, call: CallContext) -> Caller | None:
         """Return the user of a call, or None; the gate refuses an invalid token later."""
         with suppress(InvalidAuthToken):
-            return await self.users.caller(call.metadata, call.certificate_name)
+            return await self.auth_service.identify_caller(call.metadata, call.certificate_name)
         return None
 
-    def forget(self, request: WebRequest) -> bool:
+    def invalidate_login(self, request: WebRequest) -> bool:
         """Drop the cached token for the request's password, and return whether there was one."""
-        said = request.headers.get("authorization", "")
-        digest = self._digest(said[len(BASIC) :].strip())
-        return said[: len(BASIC)].lower() == BASIC and self._logins.pop(digest, None) is not None
+        header = request.headers.get("authorization", "")
+        digest = self._digest(header[len(BASIC_AUTH_PREFIX) :].strip())
+        return (
+            header[: len(BASIC_AUTH_PREFIX)].lower() == BASIC_AUTH_PREFIX
+            and self._logins.pop(digest, None) is not None
+        )
 
     def _digest(self, credentials: str) -> bytes:
         return hmac.digest(self._key, credentials.encode(), hashlib.sha256)
 
     async def _token(self, credentials: str, client: str) -> str:
         digest = self._digest(credentials)
-        login = self._logins.get(digest) or self._pending.setdefault(digest, _Login())
-        async with login.turn:
-            if not login.token or not await self._is_good(login.token):
+        login = self._logins.get(digest) or self._pending.setdefault(digest, _CachedLogin())
+        async with login.lock:
+            if not login.token or not await self._is_current(login.token):
                 login.token = ""
                 self._logins.pop(digest, None)
-                name, password = _named(credentials)
-                asked = rpc.AuthenticateRequest(name=name, password=password)
-                login.token = (await self.users.authenticate(asked, client)).token
+                name, password = _parse_basic_credentials(credentials)
+                auth_request = rpc.AuthenticateRequest(name=name, password=password)
+                login.token = (await self.auth_service.authenticate(auth_request, client)).token
         self._pending.pop(digest, None)
         self._logins.pop(digest, None)
         self._logins[digest] = login
-        if len(self._logins) > MOST_LOGINS:
+        if len(self._logins) > MAX_CACHED_LOGINS:
             del self._logins[next(iter(self._logins))]
         return login.token
 
-    async def _is_good(self, token: str) -> bool:
+    async def _is_current(self, token: str) -> bool:
         try:
-            caller = await self.users.caller({"authorization": token}, None)
+            caller = await self.auth_service.identify_caller({"authorization": token}, None)
         except InvalidAuthToken:
             return False
         # A signed token embeds the auth revision, so it must be replaced after users or roles
         # change.
-        return caller is not None and caller.revision >= (await self.users.book.known()).revision
+        return (
+            caller is not None
+            and caller.revision >= (await self.auth_service.cache.committed_state()).revision
+        )
 
 
 def _is_address(host: str) -> bool:
@@ -208,12 +218,14 @@ def _is_address(host: str) -> bool:
     return True
 
 
-def _named(credentials: str) -> tuple[str, str]:
+def _parse_basic_credentials(credentials: str) -> tuple[str, str]:
     """Return the user name and password of Basic credentials (RFC 7617)."""
     try:
         name, colon, password = base64.b64decode(credentials, validate=True).decode().partition(":")
     except ValueError:
         colon = ""
     if not colon:
-        raise Refused(Code.UNAUTHENTICATED, "the Basic credentials are not NAME:PASSWORD in base64")
+        raise GrpcError(
+            Code.UNAUTHENTICATED, "the Basic credentials are not NAME:PASSWORD in base64"
+        )
     return name, password

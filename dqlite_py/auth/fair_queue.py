@@ -12,7 +12,7 @@ from dqlite_py.errors import TooManyRequests
 PENALTY_ROUNDS: Final = 4
 MAX_PENALTIES: Final = 4096  # remembered for groups that have no waiter
 
-Path = tuple[Hashable, ...]
+GroupPath = tuple[Hashable, ...]
 
 
 class _Group:
@@ -39,10 +39,10 @@ class FairQueue:
         self._max_waiting = max_waiting
         self._root = _Group(0)
         self._clock = 0  # advances with each slot that is handed out
-        self._penalties: dict[Path, int] = {}  # ranks, the oldest first
+        self._penalties: dict[GroupPath, int] = {}  # ranks, the oldest first
 
     @property
-    def waiting(self) -> int:
+    def waiter_count(self) -> int:
         """The number of callers that wait for a slot."""
         return self._root.size
 
@@ -51,12 +51,12 @@ class FairQueue:
         """Whether no slot is in use."""
         return self._free == self._slots
 
-    async def acquire(self, path: Path) -> None:
+    async def acquire(self, path: GroupPath) -> None:
         """Wait for a slot, which the caller must release. Raises TooManyRequests."""
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._insert((*path, granted))
         if self._root.size > self._max_waiting:
-            self._settle(self._largest(), is_granted=False)
+            self._resolve(self._largest(), is_granted=False)
         self._dispatch()
         try:
             if not await asyncio.shield(granted):
@@ -73,7 +73,7 @@ class FairQueue:
         self._free += 1
         self._dispatch()
 
-    def penalize(self, path: Path) -> None:
+    def penalize(self, path: GroupPath) -> None:
         """Make the groups on ``path`` yield to others for a few rounds, even after they empty."""
         parent: _Group | None = self._root
         for depth, key in enumerate(path, 1):
@@ -95,9 +95,9 @@ class FairQueue:
                 key, group = min(group.children.items(), key=lambda item: item[1].rank)
                 group.rank = self._clock + 1
                 path.append(key)
-            self._settle(tuple(path), is_granted=True)
+            self._resolve(tuple(path), is_granted=True)
 
-    def _largest(self) -> Path:
+    def _largest(self) -> GroupPath:
         group, path = self._root, []
         while group.children:
             newest_first = reversed(group.children.items())
@@ -105,13 +105,13 @@ class FairQueue:
             path.append(key)
         return tuple(path)
 
-    def _settle(self, path: Path, *, is_granted: bool) -> None:
+    def _resolve(self, path: GroupPath, *, is_granted: bool) -> None:
         self._remove(path)
         waiter = path[-1]
         assert isinstance(waiter, asyncio.Future)
         waiter.set_result(is_granted)
 
-    def _insert(self, path: Path) -> None:
+    def _insert(self, path: GroupPath) -> None:
         group = self._root
         group.size += 1
         for depth, key in enumerate(path, 1):
@@ -121,7 +121,7 @@ class FairQueue:
             group = group.children[key]
             group.size += 1
 
-    def _remove(self, path: Path) -> None:
+    def _remove(self, path: GroupPath) -> None:
         parent = self._root
         parent.size -= 1
         for key in path:

@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.book import AuthCache
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
-from dqlite_py.auth.state import OWNER, AuthState, Caller
+from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER, AuthState, Caller
 
 # Raises an AuthRefusal unless the state permits the caller's operation.
-Requirement = Callable[[AuthState, Caller | None], None]
+PermissionCheck = Callable[[AuthState, Caller | None], None]
 
 
-class Grant:
+class RevocableGrant:
     """The permission on which a running operation depends. Event loop only.
 
     It is revoked when a committed change removes the permission or changes the user's password.
@@ -24,30 +24,30 @@ class Grant:
 
     def __init__(
         self,
-        book: AuthBook,
+        auth_cache: AuthCache,
         caller: Caller | None,
-        require: Requirement,
+        require: PermissionCheck,
         on_revoked: Callable[[], None],
     ) -> None:
         """``on_revoked`` runs once, soon after the revocation, unless the grant is closed first."""
         self.is_revoked = False
-        self._book = book
+        self._auth_cache = auth_cache
         self._name = "" if caller is None else caller.name
         self._require = require
         self._on_revoked = on_revoked
         self._notification: asyncio.Handle | None = None
-        self._permitted_by = book.state if self._is_permitted(book.state) else None
-        if caller != OWNER:
-            book.observers[self._observe] = None
+        self._permitted_by = auth_cache.state if self._is_permitted(auth_cache.state) else None
+        if caller != EMBEDDING_PROGRAM_CALLER:
+            auth_cache.observers[self._observe] = None
 
-    def check(self) -> None:
+    def raise_if_revoked(self) -> None:
         """Raise PermissionDenied if the grant is revoked."""
         if self.is_revoked:
             raise PermissionDenied
 
     def close(self) -> None:
         """Stop following changes. May be called more than once."""
-        self._book.observers.pop(self._observe, None)
+        self._auth_cache.observers.pop(self._observe, None)
         if self._notification is not None:
             self._notification.cancel()
 
@@ -77,14 +77,14 @@ class Grant:
 
 
 @asynccontextmanager
-async def until_revoked(
-    book: AuthBook, caller: Caller | None, require: Requirement
+async def cancel_on_revocation(
+    auth_cache: AuthCache, caller: Caller | None, require: PermissionCheck
 ) -> AsyncIterator[None]:
     """Cancel the block and raise PermissionDenied if the caller loses the required permission."""
     scope = asyncio.timeout(None)
     try:
         async with scope:
-            grant = Grant(book, caller, require, lambda: scope.reschedule(0))
+            grant = RevocableGrant(auth_cache, caller, require, lambda: scope.reschedule(0))
             try:
                 yield
             finally:

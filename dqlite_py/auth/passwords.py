@@ -14,60 +14,64 @@ from ipaddress import IPv6Address, ip_address
 from time import monotonic
 from typing import Final, TypeVar
 
-from dqlite_py.auth.fair_queue import FairQueue, Path
+from dqlite_py.auth.fair_queue import FairQueue, GroupPath
 from dqlite_py.auth.refusals import PasswordTooLong
-from dqlite_py.loop.throttle import THROTTLE
+from dqlite_py.loop.throttle import TENANT_THROTTLE
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-MIN_COST, DEFAULT_COST = 4, 10
+MIN_BCRYPT_COST, DEFAULT_BCRYPT_COST = 4, 10
 MAX_PASSWORD_BYTES: Final = 72  # bcrypt ignores the rest
-MAX_WAITING: Final = 1024
+MAX_QUEUED_CHECKS: Final = 1024
 # Added to the threads' nice value. A larger one would starve logins on a busy machine.
-NICENESS: Final = 5
+THREAD_NICENESS: Final = 5
 _CPUS_FOR_TWO_THREADS: Final = 4
 _UNTHROTTLED_WAITING: Final = 8
 _HOST_BITS: Final = 64  # of an IPv6 address; one machine can use them all
 
 
-class Passwords:
+class PasswordHasher:
     """Runs bcrypt at one cost. Event loop only.
 
     Checks wait in a `FairQueue` by client address, then user, then password. Every method raises
     TooManyRequests if the queue is full and the caller belongs to its largest group.
     """
 
-    def __init__(self, cost: int = DEFAULT_COST) -> None:
+    def __init__(self, cost: int = DEFAULT_BCRYPT_COST) -> None:
         self._cost = cost
         self._threads = 2 if (os.cpu_count() or 1) >= _CPUS_FOR_TWO_THREADS else 1
-        self._queue = FairQueue(self._threads, MAX_WAITING)
+        self._queue = FairQueue(self._threads, MAX_QUEUED_CHECKS)
         self._executor: ThreadPoolExecutor | None = None  # exists only while there is work
 
-    async def hashed(self, password: str) -> str:
+    async def hash_password(self, password: str) -> str:
         """Return a new password's bcrypt hash in base64. Raises PasswordTooLong above 72 bytes."""
         plain = password.encode()
         if len(plain) > MAX_PASSWORD_BYTES:
             raise PasswordTooLong
         return base64.b64encode(await self._run((None,), partial(self._hash, plain))).decode()
 
-    async def match(self, stored: bytes | None, password: str, *, client: str, user: str) -> bool:
+    async def check_password(
+        self, stored: bytes | None, password: str, *, client: str, user: str
+    ) -> bool:
         """Return whether ``password`` matches the stored hash of ``user``.
 
         ``stored`` is None if there is no such user. That check takes as long as any other, and all
         unknown names share one group, so inventing names gains a client nothing.
         """
         if stored is None:
-            return await self.verify(self._reject_slowly, client=client)
+            return await self.run_credential_check(self._reject_slowly, client=client)
         plain = password.encode()[: MAX_PASSWORD_BYTES + 1]
-        return await self.verify(partial(_matches, stored, plain), client, user, plain)
+        return await self.run_credential_check(
+            partial(_matches, stored, plain), client, user, plain
+        )
 
-    async def verify(
+    async def run_credential_check(
         self, check: Callable[[], bool], client: str, user: str = "", password: bytes = b""
     ) -> bool:
         """Run a slow check of a credential. After a failure, other clients and users go first."""
-        account = _network(client), user
+        account = _client_group(client), user
         is_valid = await self._run((*account, password), check)
         if not is_valid:
             self._queue.penalize(account)
@@ -82,7 +86,7 @@ class Passwords:
 
         return bcrypt.hashpw(plain, bcrypt.gensalt(self._cost, b"2a"))
 
-    async def _run(self, path: Path, work: Callable[[], T]) -> T:
+    async def _run(self, path: GroupPath, work: Callable[[], T]) -> T:
         """Work that has begun keeps its slot until it ends, even if the caller is cancelled."""
         await self._queue.acquire(path)
         try:
@@ -92,13 +96,13 @@ class Passwords:
         except BaseException:
             self._release()
             raise
-        running.add_done_callback(partial(self._pause, monotonic()))
+        running.add_done_callback(partial(self._release_after_throttle, monotonic()))
         return await asyncio.shield(running)
 
-    def _pause(self, began_s: float, _finished: object) -> None:
+    def _release_after_throttle(self, began_s: float, _finished: object) -> None:
         """Release the slot. During a login flood on a busy machine, wait before releasing it."""
-        if self._queue.waiting > _UNTHROTTLED_WAITING and THROTTLE.note_work():
-            pause_s = THROTTLE.pause_s(monotonic() - began_s)
+        if self._queue.waiter_count > _UNTHROTTLED_WAITING and TENANT_THROTTLE.record_activity():
+            pause_s = TENANT_THROTTLE.pause_s(monotonic() - began_s)
             asyncio.get_running_loop().call_later(pause_s, self._release)
         else:
             self._release()
@@ -113,12 +117,12 @@ class Passwords:
 def _lower_priority() -> None:
     if sys.platform == "linux":  # elsewhere the nice value belongs to the whole process
         try:
-            os.nice(NICENESS)
+            os.nice(THREAD_NICENESS)
         except OSError as error:
             log.debug("cannot lower the priority of password checks", extra={"reason": str(error)})
 
 
-def _network(client: str) -> str | int:
+def _client_group(client: str) -> str | int:
     """Return the key under which a client address waits: itself, or its /64 for IPv6."""
     try:
         address = ip_address(client)

@@ -8,8 +8,8 @@ from typing import Any
 
 from dqlite_py import errors
 from dqlite_py.auth import tables
-from dqlite_py.auth.book import AuthBook
-from dqlite_py.auth.passwords import Passwords
+from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.passwords import PasswordHasher
 from dqlite_py.auth.refusals import (
     AuthNotEnabled,
     AuthOldRevision,
@@ -20,19 +20,19 @@ from dqlite_py.auth.refusals import (
     UserNotFound,
     WrongPassword,
 )
-from dqlite_py.auth.state import READWRITE, ROOT, AuthState, Caller
-from dqlite_py.auth.tokens import AuthCommands, TokenKind
+from dqlite_py.auth.state import READWRITE, ROOT_NAME, AuthState, Caller
+from dqlite_py.auth.tokens import AuthCommands, TokenProvider
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
-from dqlite_py.system.audit import UNKNOWN_USER, AuditLog, Outcome
+from dqlite_py.system.audit import UNKNOWN_USER, AuditLog, AuditOutcome
 
-LOGIN_BYTES_MAX = 4096  # a password has 72 bytes at most
-MOST_ATTEMPTS = 10  # a login is retried if users or roles change during it
-RELOAD_PAUSE_S = 0.05
-TOKEN_KEYS = ("token", "authorization")  # gRPC metadata, in order of precedence
-BEARER = "bearer "
-GATEWAY_MARK = "grpcgateway-accept"
+MAX_LOGIN_BYTES = 4096  # a password has 72 bytes at most
+MAX_LOGIN_ATTEMPTS = 10  # a login is retried if users or roles change during it
+RELOAD_BACKOFF_S = 0.05
+TOKEN_METADATA_KEYS = ("token", "authorization")  # gRPC metadata, in order of precedence
+BEARER_PREFIX = "bearer "
+GATEWAY_METADATA_KEY = "grpcgateway-accept"
 
 
 class AuthService:
@@ -46,15 +46,15 @@ class AuthService:
     def __init__(
         self,
         replica: ReplicaPort,
-        book: AuthBook,
+        cache: AuthCache,
         commands: AuthCommands,
-        tokens: TokenKind,
-        passwords: Passwords,
+        tokens: TokenProvider,
+        passwords: PasswordHasher,
         *,
         trusts_certificates: bool = False,
     ) -> None:
         """With ``trusts_certificates``, a client certificate's common name identifies a user."""
-        self.book = book
+        self.cache = cache
         self.audit = AuditLog()
         self._replica = replica
         self._commands = commands
@@ -65,20 +65,22 @@ class AuthService:
     async def run(self) -> None:
         """Maintain the committed state, tokens and the audit log until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_loading())
+            group.create_task(self._reload_when_stale())
             group.create_task(self._tokens.run())
             group.create_task(self.audit.run())
 
-    async def _keep_loading(self) -> None:
+    async def _reload_when_stale(self) -> None:
         while True:
-            serial = await self.book.wanted()
+            serial = await self.cache.wait_until_stale()
             try:
-                self.book.loaded(serial, await self._replica.read_gated(tables.load))
+                self.cache.finish_reload(
+                    serial, await self._replica.read_committed(tables.load_state)
+                )
             except (errors.RequestRefused, errors.OutcomeUnknown, errors.ReadInterrupted):
-                await asyncio.sleep(RELOAD_PAUSE_S)
+                await asyncio.sleep(RELOAD_BACKOFF_S)
 
     # --- identifying callers ----------------------------------------------------------------------
-    async def caller(
+    async def identify_caller(
         self, metadata: Mapping[str, str | bytes], certificate_name: str | None
     ) -> Caller | None:
         """Return the caller of a request; None without credentials or with authentication off.
@@ -86,13 +88,13 @@ class AuthService:
         A token takes precedence over the name in a verified client certificate. Raises
         InvalidAuthToken.
         """
-        state = await self.book.known()
+        state = await self.cache.committed_state()
         if not state.enabled:
             return None
-        for key in TOKEN_KEYS:
+        for key in TOKEN_METADATA_KEYS:
             token = metadata.get(key)
             if token is not None:
-                return await self._tokens.caller(_bare(token))
+                return await self._tokens.identify_caller(_strip_bearer(token))
         name = self.certificate_user(metadata, certificate_name)
         return None if name is None else Caller(name, state.revision)
 
@@ -104,7 +106,7 @@ class AuthService:
         A request through a gateway is never trusted, because the certificate is the gateway's own
         (etcd behaviour).
         """
-        trusted = self._trusts_certificates and GATEWAY_MARK not in metadata
+        trusted = self._trusts_certificates and GATEWAY_METADATA_KEY not in metadata
         return certificate_name or None if trusted else None
 
     async def authenticate(
@@ -121,8 +123,8 @@ class AuthService:
             raise  # clients that have a password always try it first
         except errors.DqliteError as error:
             is_denied = isinstance(error, WrongPassword | NoPasswordUser)
-            outcome = Outcome.DENIED if is_denied else Outcome.FAILED
-            user = request.name if request.name in self.book.state.users else UNKNOWN_USER
+            outcome = AuditOutcome.DENIED if is_denied else AuditOutcome.FAILED
+            user = request.name if request.name in self.cache.state.users else UNKNOWN_USER
             reason = type(error).__name__
             self.audit.record("login", outcome, user=user, client=client, reason=reason)
             raise
@@ -132,29 +134,29 @@ class AuthService:
     async def _authenticate(
         self, request: rpc.AuthenticateRequest, client: str
     ) -> rpc.AuthenticateResponse:
-        for _ in range(MOST_ATTEMPTS):
-            state = await self.newest()
+        for _ in range(MAX_LOGIN_ATTEMPTS):
+            state = await self.linearizable_state()
             if not state.enabled:
                 raise AuthNotEnabled
             user = state.users.get(request.name)
-            if request.ByteSize() > LOGIN_BYTES_MAX + (0 if user is None else len(request.name)):
+            if request.ByteSize() > MAX_LOGIN_BYTES + (0 if user is None else len(request.name)):
                 raise WrongPassword  # an oversized request would hold memory while it is queued
             if user is not None and user.no_password:
                 raise NoPasswordUser
             stored = None if user is None else user.password
-            if not await self.passwords.match(
+            if not await self.passwords.check_password(
                 stored, request.password, client=client, user=request.name
             ):
                 raise WrongPassword
             try:
-                token = await self._tokens.assign(Caller(request.name, state.revision))
+                token = await self._tokens.issue_token(Caller(request.name, state.revision))
             except AuthOldRevision:
                 continue
             return rpc.AuthenticateResponse(header=self._header(), token=token)
         raise AuthOldRevision
 
     # --- changes -------------------------------------------------------------------------------
-    async def change(self, request: Any, caller: Caller | None) -> Any:
+    async def apply_change(self, request: Any, caller: Caller | None) -> Any:
         """Change users or roles. The change is durable on a quorum when this returns."""
         return await self._commands.change(request, caller)
 
@@ -164,7 +166,7 @@ class AuthService:
         """Add a user; only a hash of its password leaves this member."""
         hashed = rpc.AuthUserAddRequest(name=request.name, options=request.options)
         if not request.options.no_password:
-            hashed.hashedPassword = await self._hashed(request.password, caller)
+            hashed.hashedPassword = await self._hash_for_root(request.password, caller)
         response: rpc.AuthUserAddResponse = await self._commands.change(hashed, caller)
         return response
 
@@ -179,19 +181,19 @@ class AuthService:
         hashed = rpc.AuthUserChangePasswordRequest(name=request.name)
         hashed.hashedPassword = request.hashedPassword
         if request.password:
-            hashed.hashedPassword = await self._hashed(request.password, caller)
+            hashed.hashedPassword = await self._hash_for_root(request.password, caller)
         response: rpc.AuthUserChangePasswordResponse = await self._commands.change(hashed, caller)
         return response
 
-    async def _hashed(self, password: str, caller: Caller | None) -> str:
+    async def _hash_for_root(self, password: str, caller: Caller | None) -> str:
         # Hashing is expensive, so reject an unauthorized caller first.
-        (await self.newest()).require_root(caller)
-        return await self.passwords.hashed(password)
+        (await self.linearizable_state()).require_root(caller)
+        return await self.passwords.hash_password(password)
 
     # --- reads ---------------------------------------------------------------------------------
     async def status(self, _request: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         """Return whether authentication is enabled. Needs no permission, as in etcd 3.7."""
-        state = await self.newest()
+        state = await self.linearizable_state()
         return rpc.AuthStatusResponse(
             header=self._header(), enabled=state.enabled, authRevision=state.revision
         )
@@ -200,7 +202,7 @@ class AuthService:
         self, request: rpc.AuthUserGetRequest, caller: Caller | None
     ) -> rpc.AuthUserGetResponse:
         """Return a user's roles. The caller must be root or that user."""
-        state = await self.newest()
+        state = await self.linearizable_state()
         try:
             state.require_root(caller)
         except AuthRefusal:
@@ -215,7 +217,7 @@ class AuthService:
         self, _request: rpc.AuthUserListRequest, caller: Caller | None
     ) -> rpc.AuthUserListResponse:
         """Return the sorted names of all users. The caller must be root."""
-        state = await self.newest()
+        state = await self.linearizable_state()
         state.require_root(caller)
         return rpc.AuthUserListResponse(header=self._header(), users=sorted(state.users))
 
@@ -223,7 +225,7 @@ class AuthService:
         self, request: rpc.AuthRoleGetRequest, caller: Caller | None
     ) -> rpc.AuthRoleGetResponse:
         """Return a role's permissions. The caller must be root or have that role."""
-        state = await self.newest()
+        state = await self.linearizable_state()
         try:
             state.require_root(caller)
         except AuthRefusal:
@@ -233,7 +235,7 @@ class AuthService:
         if granted is None:
             raise RoleNotFound
         response = rpc.AuthRoleGetResponse(header=self._header())
-        if request.role == ROOT:
+        if request.role == ROOT_NAME:
             response.perm.add(permType=READWRITE, range_end=b"\x00")
         else:
             response.perm.extend(
@@ -246,31 +248,33 @@ class AuthService:
         self, _request: rpc.AuthRoleListRequest, caller: Caller | None
     ) -> rpc.AuthRoleListResponse:
         """Return the sorted names of all roles. The caller must be root."""
-        state = await self.newest()
+        state = await self.linearizable_state()
         state.require_root(caller)
         return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(state.roles))
 
     def _header(self) -> rpc.ResponseHeader:
         return rpc.ResponseHeader(revision=self._commands.revision)
 
-    async def newest(self) -> AuthState:
+    async def linearizable_state(self) -> AuthState:
         """Return the auth state with every change that was acknowledged before this call."""
-        await self._replica.barrier()
-        return await self.book.known()
+        await self._replica.read_barrier()
+        return await self.cache.committed_state()
 
-    async def before_change(self) -> AuthState:
+    async def state_for_authorizing_change(self) -> AuthState:
         """Return an auth state recent enough to authorize a change that the leader will not check.
 
         A follower needs a read barrier. The leader's own state suffices: it has acknowledged
         nothing that it has not applied, and a deposed leader cannot commit the change. So the
         leader can reject a change immediately, even without a quorum.
         """
-        return await (self.book.known() if self._replica.is_leader else self.newest())
+        return await (
+            self.cache.committed_state() if self._replica.is_leader else self.linearizable_state()
+        )
 
 
-def _bare(token: str | bytes) -> str:
+def _strip_bearer(token: str | bytes) -> str:
     if isinstance(token, bytes):
         raise InvalidAuthToken
-    if token[: len(BEARER)].lower() == BEARER:
-        return token[len(BEARER) :].strip()
+    if token[: len(BEARER_PREFIX)].lower() == BEARER_PREFIX:
+        return token[len(BEARER_PREFIX) :].strip()
     return token

@@ -35,7 +35,7 @@ _KEY_TYPES: dict[str, tuple[type, type]] = {
 }
 
 
-class KeyUnusable(Exception):
+class InvalidSigningKey(Exception):
     """The configured JWT keys cannot be used. The message names the key and the reason."""
 
 
@@ -43,11 +43,11 @@ class SigningKeys(NamedTuple):
     """An RFC 7518 signing method and its keys. ``sign_key`` is None without a private key."""
 
     method: str
-    signs: Any
-    verifies: Any
+    sign_key: Any
+    verify_key: Any
 
 
-class SignedTokens:
+class JwtTokens:
     """Tokens as with etcd's ``--auth-token jwt``, valid until they expire or users or roles change.
 
     With only a public key, the member accepts tokens that were signed elsewhere and issues none.
@@ -59,7 +59,7 @@ class SignedTokens:
         self._ttl_s = ttl_s
         self._wall_s = wall_s
 
-    async def assign(self, caller: Caller) -> str:
+    async def issue_token(self, caller: Caller) -> str:
         """Return a new token. Raises VerifyOnlyKey if there is no private key."""
         if self._sign_key is None:
             raise VerifyOnlyKey
@@ -70,7 +70,7 @@ class SignedTokens:
         }
         return jwt.encode(claims, self._sign_key, algorithm=self._method)
 
-    async def caller(self, token: str) -> Caller:
+    async def identify_caller(self, token: str) -> Caller:
         """Return the token's user and the auth revision at its issue. Raises InvalidAuthToken."""
         try:
             claims: dict[str, Any] = jwt.decode(
@@ -83,11 +83,11 @@ class SignedTokens:
         except (jwt.PyJWTError, ValueError) as error:
             log.debug("a token is refused", extra={"reason": str(error)})
             raise InvalidAuthToken from None
-        name, revision = claims.get("username"), _number(claims.get("revision"))
+        name, revision = claims.get("username"), _finite_number(claims.get("revision"))
         if not isinstance(name, str) or revision is None:
             raise InvalidAuthToken
         if "exp" in claims:
-            end_s = _number(claims["exp"])
+            end_s = _finite_number(claims["exp"])
             if end_s is None or self._wall_s() >= end_s:
                 raise InvalidAuthToken
         return Caller(name, int(revision))
@@ -97,41 +97,41 @@ class SignedTokens:
         await asyncio.Event().wait()
 
 
-def _number(value: Any) -> float | None:
+def _finite_number(value: Any) -> float | None:
     if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
         return None
     return value
 
 
-def signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
+def load_signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
     """Parse PEM keys. For HMAC, ``private_pem`` is the secret itself. Raises InvalidSigningKey.
 
     The keys are tested with the method, so that a mismatch is found before the first login.
     """
-    keys = _keys(method, private_pem, public_pem)
+    keys = _parse_keys(method, private_pem, public_pem)
     try:
-        jwt.get_algorithm_by_name(method).prepare_key(keys.verifies)
-        if keys.signs is not None:
-            jwt.encode({}, keys.signs, algorithm=method)
+        jwt.get_algorithm_by_name(method).prepare_key(keys.verify_key)
+        if keys.sign_key is not None:
+            jwt.encode({}, keys.sign_key, algorithm=method)
     except (jwt.PyJWTError, ValueError) as error:
-        raise KeyUnusable(f"{method} does not take the key: {error}") from None
+        raise InvalidSigningKey(f"{method} does not take the key: {error}") from None
     return keys
 
 
-def _keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
+def _parse_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
     if method.startswith("HS"):
         if not private_pem:
-            raise KeyUnusable("an HMAC method needs the secret as priv-key")
+            raise InvalidSigningKey("an HMAC method needs the secret as priv-key")
         return SigningKeys(method, private_pem, private_pem)
     private_type, public_type = _KEY_TYPES[method[:2]]
     private = _load("priv-key", load_pem_private_key, private_pem, private_type, None)
     public = _load("pub-key", _public_key, public_pem, public_type)
     if private is None and public is None:
-        raise KeyUnusable("a key is missing")
+        raise InvalidSigningKey("a key is missing")
     if private is None:
         return SigningKeys(method, None, public)
     if public is not None and _spki(private.public_key()) != _spki(public):
-        raise KeyUnusable("pub-key and priv-key do not belong together")
+        raise InvalidSigningKey("pub-key and priv-key do not belong together")
     return SigningKeys(method, private, private.public_key())
 
 
@@ -141,9 +141,9 @@ def _load(name: str, load: Callable[..., Any], pem: bytes, wanted: type, *argume
     try:
         key = load(pem, *arguments)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise KeyUnusable(f"{name} holds no key: {error}") from None
+        raise InvalidSigningKey(f"{name} holds no key: {error}") from None
     if not isinstance(key, wanted):
-        raise KeyUnusable(f"{name} is of another kind than the signing method")
+        raise InvalidSigningKey(f"{name} is of another kind than the signing method")
     return key
 
 

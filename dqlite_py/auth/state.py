@@ -20,10 +20,10 @@ from dqlite_py.auth.refusals import (
 from dqlite_py.pb import auth_pb2
 from dqlite_py.records import dataclass
 
-ROOT = "root"  # the user that must exist, and the role that may do everything
-FIRST_REVISION = 1  # etcd behaviour
+ROOT_NAME = "root"  # the user that must exist, and the role that may do everything
+FIRST_AUTH_REVISION = 1  # etcd behaviour
 
-NO_END = b"\x00"  # etcd behaviour: as range_end it means "to the end of the key space"
+UNBOUNDED_RANGE_END = b"\x00"  # etcd behaviour: as range_end it means "to the end of the key space"
 
 READ = auth_pb2.Permission.READ
 WRITE = auth_pb2.Permission.WRITE
@@ -37,12 +37,12 @@ class Caller(NamedTuple):
     revision: int
 
 
-ANONYMOUS = Caller("", 0)
+ANONYMOUS_CALLER = Caller("", 0)
 # The program that embeds a member. It can read the member's files, so it has every permission.
-OWNER = Caller(ROOT, 1 << 62)  # its revision is never outdated
+EMBEDDING_PROGRAM_CALLER = Caller(ROOT_NAME, 1 << 62)  # its revision is never outdated
 
 
-class Permission(NamedTuple):
+class RangePermission(NamedTuple):
     """Permission to read, write or both in a key range. ``kind`` is READ, WRITE or READWRITE."""
 
     key: bytes
@@ -69,10 +69,10 @@ class AuthState:
     """
 
     version: bytes = b""
-    revision: int = FIRST_REVISION
+    revision: int = FIRST_AUTH_REVISION
     enabled: bool = False
     users: Mapping[str, User] = field(default_factory=dict)
-    roles: Mapping[str, tuple[Permission, ...]] = field(default_factory=dict)
+    roles: Mapping[str, tuple[RangePermission, ...]] = field(default_factory=dict)
     # Cache of the keys that each user may read and write. Any thread may fill it.
     _key_sets: dict[str, tuple[KeySet, KeySet]] = field(default_factory=dict, compare=False)
 
@@ -98,18 +98,18 @@ class AuthState:
         """
         if not self.enabled:
             return
-        user = self.users.get(_named(caller).name)
+        user = self.users.get(_require_named(caller).name)
         if user is None:
             raise UserNotFound
-        if ROOT not in user.roles:
+        if ROOT_NAME not in user.roles:
             raise PermissionDenied
 
     def require_user(self, caller: Caller | None) -> None:
         """Raise UserEmpty or PermissionDenied unless the caller is an existing user."""
-        if self.enabled and _named(caller).name not in self.users:
+        if self.enabled and _require_named(caller).name not in self.users:
             raise PermissionDenied
 
-    def require_reads_of(self, earlier: AuthState, caller: Caller | None) -> None:
+    def require_same_read_access(self, earlier: AuthState, caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller can still read all that ``earlier`` allowed."""
         self.require_user(caller)
         if earlier.is_root(caller):
@@ -125,7 +125,7 @@ class AuthState:
         if not self.enabled:
             return True
         user = None if caller is None else self.users.get(caller.name)
-        return user is not None and ROOT in user.roles
+        return user is not None and ROOT_NAME in user.roles
 
     def has_role(self, caller: Caller | None, role: str) -> bool:
         """Return whether the caller has the role."""
@@ -133,31 +133,33 @@ class AuthState:
         return user is not None and role in user.roles
 
     def _require(self, caller: Caller | None, key: bytes, range_end: bytes, side: int) -> None:
-        name, revision = _named(caller)
+        name, revision = _require_named(caller)
         if revision < self.revision:
             raise AuthOldRevision
         user = self.users.get(name)
         if user is None:
             raise PermissionDenied
-        if ROOT not in user.roles and not self._sets(name, user)[side].covers(key, range_end):
+        if ROOT_NAME not in user.roles and not self._key_sets_of(name, user)[side].covers(
+            key, range_end
+        ):
             raise PermissionDenied
 
-    def _sets(self, name: str, user: User) -> tuple[KeySet, KeySet]:
-        found = self._key_sets.get(name)
-        if found is None:
+    def _key_sets_of(self, name: str, user: User) -> tuple[KeySet, KeySet]:
+        key_sets = self._key_sets.get(name)
+        if key_sets is None:
             granted = [p for role in user.roles for p in self.roles.get(role, ())]
-            found = (_united(granted, READ), _united(granted, WRITE))
-            self._key_sets[name] = found
-        return found
+            key_sets = (_key_set_for(granted, READ), _key_set_for(granted, WRITE))
+            self._key_sets[name] = key_sets
+        return key_sets
 
 
-def _named(caller: Caller | None) -> Caller:
+def _require_named(caller: Caller | None) -> Caller:
     if caller is None or not caller.name:
         raise UserEmpty
     return caller
 
 
-def _united(granted: Iterable[Permission], kind: int) -> KeySet:
+def _key_set_for(granted: Iterable[RangePermission], kind: int) -> KeySet:
     return KeySet((p.key, p.range_end) for p in granted if p.kind in (kind, READWRITE))
 
 
@@ -194,14 +196,14 @@ class KeySet:
 
 def is_valid_range(key: bytes, range_end: bytes) -> bool:
     """Return whether the key range can contain a key, which a permission requires."""
-    return bool(key) and (not range_end or range_end == NO_END or key < range_end)
+    return bool(key) and (not range_end or range_end == UNBOUNDED_RANGE_END or key < range_end)
 
 
 def _bounds(interval: tuple[bytes, bytes]) -> tuple[bytes, bytes | None]:
     start, end = interval
     if not end:
         return start, start + b"\x00"
-    return start, None if end == NO_END else end
+    return start, None if end == UNBOUNDED_RANGE_END else end
 
 
 def _reaches(end: bytes | None, start: bytes) -> bool:

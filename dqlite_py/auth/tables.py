@@ -30,12 +30,12 @@ from dqlite_py.auth.refusals import (
     UserEmpty,
     UserNotFound,
 )
-from dqlite_py.auth.state import ROOT, AuthState, Permission, User, is_valid_range
+from dqlite_py.auth.state import ROOT_NAME, AuthState, RangePermission, User, is_valid_range
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 
 MAX_TOKENS_PER_USER = 10_000
-VERSION_BYTES = 8
+STATE_VERSION_BYTES = 8
 
 _STATEMENTS = (
     """CREATE TABLE IF NOT EXISTS auth(
@@ -67,21 +67,21 @@ _STATEMENTS = (
 )
 
 
-def create(session: Session) -> None:
+def create_tables(session: SqlConnection) -> None:
     """Create any missing auth tables, within the caller's transaction."""
     for statement in _STATEMENTS:
         _run(session, statement)
 
 
-def exist(session: Session) -> bool:
+def tables_exist(session: SqlConnection) -> bool:
     """Return whether the auth tables exist. A database from an earlier version has none."""
     query = "SELECT 1 FROM sqlite_schema WHERE name='auth_tokens_user'"
     return bool(list(session.execute(query)))
 
 
-def load(session: Session) -> AuthState:
+def load_state(session: SqlConnection) -> AuthState:
     """Read the auth state from the tables; return the initial state if it never changed."""
-    if not exist(session):
+    if not tables_exist(session):
         return AuthState()
     heads = list(session.execute("SELECT version, revision, enabled FROM auth"))
     if not heads:
@@ -97,10 +97,10 @@ def load(session: Session) -> AuthState:
             "SELECT name, password, no_password FROM auth_users ORDER BY name"
         )
     }
-    permissions: dict[str, list[Permission]] = {}
+    permissions: dict[str, list[RangePermission]] = {}
     query = "SELECT role, key, range_end, kind FROM auth_permissions ORDER BY role, key, id"
     for role, *permission in session.execute(query):
-        permissions.setdefault(role, []).append(Permission(*permission))
+        permissions.setdefault(role, []).append(RangePermission(*permission))
     roles = {
         name: tuple(permissions.get(name, ()))
         for (name,) in session.execute("SELECT name FROM auth_roles ORDER BY name")
@@ -108,7 +108,7 @@ def load(session: Session) -> AuthState:
     return AuthState(version, revision, bool(enabled), users, roles)
 
 
-def add_token(session: Session, sha256: bytes, user: str) -> None:
+def add_token(session: SqlConnection, sha256: bytes, user: str) -> None:
     """Store a token's hash. If the user already has ``MAX_TOKENS_PER_USER``, evict one."""
     query = "SELECT 1 FROM auth_tokens WHERE user=? LIMIT 1 OFFSET ?"
     if list(session.execute(query, (user, MAX_TOKENS_PER_USER - 1))):
@@ -120,74 +120,80 @@ def add_token(session: Session, sha256: bytes, user: str) -> None:
     _run(session, "INSERT OR REPLACE INTO auth_tokens VALUES(?, ?)", (sha256, user))
 
 
-def token_user(session: Session, sha256: bytes) -> str | None:
+def token_user(session: SqlConnection, sha256: bytes) -> str | None:
     """Return the user of the token with this hash, or None if the token is unknown."""
-    if not exist(session):
+    if not tables_exist(session):
         return None
     query = "SELECT user FROM auth_tokens WHERE sha256=?"
     rows = list(session.execute(query, (sha256,)))
     return str(rows[0][0]) if rows else None
 
 
-def tokens(session: Session) -> list[bytes]:
+def token_hashes(session: SqlConnection) -> list[bytes]:
     """Return the hashes of all tokens."""
-    if not exist(session):
+    if not tables_exist(session):
         return []
     return [row[0] for row in session.execute("SELECT sha256 FROM auth_tokens")]
 
 
-def delete_tokens(session: Session, hashes: Iterable[bytes]) -> None:
+def delete_tokens(session: SqlConnection, hashes: Iterable[bytes]) -> None:
     """Delete the tokens with these hashes."""
     for sha256 in hashes:
         _run(session, "DELETE FROM auth_tokens WHERE sha256=?", (sha256,))
 
 
-def _delete_tokens_of(session: Session, user: str) -> None:
+def _delete_tokens_of(session: SqlConnection, user: str) -> None:
     """Delete all tokens of a user."""
     _run(session, "DELETE FROM auth_tokens WHERE user=?", (user,))
 
 
-def _run(session: Session, statement: str, bindings: Sequence[Any] = ()) -> None:
+def _run(session: SqlConnection, statement: str, bindings: Sequence[Any] = ()) -> None:
     list(session.execute(statement, bindings))
 
 
 # --- changes --------------------------------------------------------------------------------------
-def change(session: Session, state: AuthState, request: Any) -> AuthState:
+def apply_change(session: SqlConnection, state: AuthState, request: Any) -> AuthState:
     """Apply a request of the Auth service to the tables, and return the new state.
 
     Returns ``state`` itself if nothing had to change. Raises an AuthRefusal before anything is
     written.
     """
-    after = _CHANGES[type(request)](session, state, request)
+    after = _CHANGE_HANDLERS[type(request)](session, state, request)
     if after is state:
         return state
     digest = hashlib.sha256(state.version + type(request).__name__.encode())
     digest.update(request.SerializeToString(deterministic=True))
-    after = replace(after, version=digest.digest()[:VERSION_BYTES])
+    after = replace(after, version=digest.digest()[:STATE_VERSION_BYTES])
     bindings = (after.version, after.revision, int(after.enabled))
     _run(session, "INSERT OR REPLACE INTO auth VALUES(1, ?, ?, ?)", bindings)
     return after
 
 
-def _enable(_session: Session, state: AuthState, _request: rpc.AuthEnableRequest) -> AuthState:
+def _enable(
+    _session: SqlConnection, state: AuthState, _request: rpc.AuthEnableRequest
+) -> AuthState:
     if state.enabled:
         return state
-    root = state.users.get(ROOT)
+    root = state.users.get(ROOT_NAME)
     if root is None:
         raise RootUserNotExist
-    if ROOT not in root.roles:
+    if ROOT_NAME not in root.roles:
         raise RootRoleNotExist
     return replace(state, enabled=True)
 
 
-def _disable(session: Session, state: AuthState, _request: rpc.AuthDisableRequest) -> AuthState:
+def _disable(
+    session: SqlConnection, state: AuthState, _request: rpc.AuthDisableRequest
+) -> AuthState:
     if not state.enabled:
         return state
     _run(session, "DELETE FROM auth_tokens")
     return replace(state, enabled=False, revision=state.revision + 1)
 
 
-def _add_user(session: Session, state: AuthState, request: rpc.AuthUserAddRequest) -> AuthState:
+def _add_user(
+    session: SqlConnection, state: AuthState, request: rpc.AuthUserAddRequest
+) -> AuthState:
     name = request.name
     if not name:
         raise UserEmpty
@@ -199,21 +205,21 @@ def _add_user(session: Session, state: AuthState, request: rpc.AuthUserAddReques
 
 
 def _delete_user(
-    session: Session, state: AuthState, request: rpc.AuthUserDeleteRequest
+    session: SqlConnection, state: AuthState, request: rpc.AuthUserDeleteRequest
 ) -> AuthState:
     name = request.name
-    if state.enabled and name == ROOT:
+    if state.enabled and name == ROOT_NAME:
         raise InvalidAuthManagement
     _user(state, name)
     _run(session, "DELETE FROM auth_users WHERE name=?", (name,))
     _run(session, "DELETE FROM auth_user_roles WHERE user=?", (name,))
     _delete_tokens_of(session, name)
     users = {other: user for other, user in state.users.items() if other != name}
-    return _next(state, users=users)
+    return _next_state(state, users=users)
 
 
 def _change_password(
-    session: Session, state: AuthState, request: rpc.AuthUserChangePasswordRequest
+    session: SqlConnection, state: AuthState, request: rpc.AuthUserChangePasswordRequest
 ) -> AuthState:
     name = request.name
     user = _user(state, name)
@@ -223,11 +229,11 @@ def _change_password(
 
 
 def _grant_role(
-    session: Session, state: AuthState, request: rpc.AuthUserGrantRoleRequest
+    session: SqlConnection, state: AuthState, request: rpc.AuthUserGrantRoleRequest
 ) -> AuthState:
     name, role = request.user, request.role
     user = _user(state, name)
-    if role != ROOT and role not in state.roles:  # etcd behaviour: role root needs no record
+    if role != ROOT_NAME and role not in state.roles:  # etcd behaviour: role root needs no record
         raise RoleNotFound
     if role in user.roles:
         return state
@@ -236,18 +242,20 @@ def _grant_role(
 
 
 def _revoke_role(
-    session: Session, state: AuthState, request: rpc.AuthUserRevokeRoleRequest
+    session: SqlConnection, state: AuthState, request: rpc.AuthUserRevokeRoleRequest
 ) -> AuthState:
     name, role = request.name, request.role
-    if state.enabled and name == ROOT and role == ROOT:
+    if state.enabled and name == ROOT_NAME and role == ROOT_NAME:
         raise InvalidAuthManagement
     user = _user(state, name)
     if role not in user.roles:
         raise RoleNotGranted
-    return _with_user(session, state, name, _without(user, role))
+    return _with_user(session, state, name, _without_role(user, role))
 
 
-def _add_role(session: Session, state: AuthState, request: rpc.AuthRoleAddRequest) -> AuthState:
+def _add_role(
+    session: SqlConnection, state: AuthState, request: rpc.AuthRoleAddRequest
+) -> AuthState:
     name = request.name
     if not name:
         raise RoleEmpty
@@ -258,22 +266,22 @@ def _add_role(session: Session, state: AuthState, request: rpc.AuthRoleAddReques
 
 
 def _delete_role(
-    session: Session, state: AuthState, request: rpc.AuthRoleDeleteRequest
+    session: SqlConnection, state: AuthState, request: rpc.AuthRoleDeleteRequest
 ) -> AuthState:
     name = request.role
-    if state.enabled and name == ROOT:
+    if state.enabled and name == ROOT_NAME:
         raise InvalidAuthManagement
     _role(state, name)
     _run(session, "DELETE FROM auth_roles WHERE name=?", (name,))
     _run(session, "DELETE FROM auth_permissions WHERE role=?", (name,))
     _run(session, "DELETE FROM auth_user_roles WHERE role=?", (name,))
     roles = {other: granted for other, granted in state.roles.items() if other != name}
-    users = {other: _without(user, name) for other, user in state.users.items()}
-    return _next(state, users=users, roles=roles)
+    users = {other: _without_role(user, name) for other, user in state.users.items()}
+    return _next_state(state, users=users, roles=roles)
 
 
 def _grant_permission(
-    session: Session, state: AuthState, request: rpc.AuthRoleGrantPermissionRequest
+    session: SqlConnection, state: AuthState, request: rpc.AuthRoleGrantPermissionRequest
 ) -> AuthState:
     if not request.HasField("perm"):
         raise PermissionNotGiven
@@ -281,7 +289,7 @@ def _grant_permission(
     if not is_valid_range(perm.key, perm.range_end):
         raise InvalidAuthManagement
     granted = list(_role(state, request.name))
-    permission = Permission(perm.key, perm.range_end, perm.permType)
+    permission = RangePermission(perm.key, perm.range_end, perm.permType)
     for at, known in enumerate(granted):
         if known[:2] == permission[:2]:
             granted[at] = permission
@@ -296,7 +304,7 @@ def _grant_permission(
 
 
 def _revoke_permission(
-    session: Session, state: AuthState, request: rpc.AuthRoleRevokePermissionRequest
+    session: SqlConnection, state: AuthState, request: rpc.AuthRoleRevokePermissionRequest
 ) -> AuthState:
     granted = _role(state, request.role)
     interval = (request.key, request.range_end)
@@ -308,7 +316,7 @@ def _revoke_permission(
     return _with_role(state, request.role, left)
 
 
-_CHANGES: dict[type, Callable[[Session, AuthState, Any], AuthState]] = {
+_CHANGE_HANDLERS: dict[type, Callable[[SqlConnection, AuthState, Any], AuthState]] = {
     rpc.AuthEnableRequest: _enable,
     rpc.AuthDisableRequest: _disable,
     rpc.AuthUserAddRequest: _add_user,
@@ -330,7 +338,7 @@ def _user(state: AuthState, name: str) -> User:
     return user
 
 
-def _role(state: AuthState, name: str) -> tuple[Permission, ...]:
+def _role(state: AuthState, name: str) -> tuple[RangePermission, ...]:
     granted = state.roles.get(name)
     if granted is None:
         raise RoleNotFound
@@ -344,23 +352,23 @@ def _password(encoded: str) -> bytes:
         raise NoPasswordUser from None  # etcd behaviour
 
 
-def _without(user: User, role: str) -> User:
+def _without_role(user: User, role: str) -> User:
     return replace(user, roles=tuple(other for other in user.roles if other != role))
 
 
-def _with_user(session: Session, state: AuthState, name: str, user: User) -> AuthState:
+def _with_user(session: SqlConnection, state: AuthState, name: str, user: User) -> AuthState:
     bindings = (name, user.password, int(user.no_password))
     _run(session, "INSERT OR REPLACE INTO auth_users VALUES(?, ?, ?)", bindings)
     _run(session, "DELETE FROM auth_user_roles WHERE user=?", (name,))
     for role in user.roles:
         _run(session, "INSERT INTO auth_user_roles VALUES(?, ?)", (name, role))
-    return _next(state, users={**state.users, name: user})
+    return _next_state(state, users={**state.users, name: user})
 
 
-def _with_role(state: AuthState, name: str, granted: tuple[Permission, ...]) -> AuthState:
-    return _next(state, roles={**state.roles, name: granted})
+def _with_role(state: AuthState, name: str, granted: tuple[RangePermission, ...]) -> AuthState:
+    return _next_state(state, roles={**state.roles, name: granted})
 
 
-def _next(state: AuthState, **changed: Any) -> AuthState:
+def _next_state(state: AuthState, **changed: Any) -> AuthState:
     # The cached key sets belong to the old state.
     return replace(state, revision=state.revision + 1, _key_sets={}, **changed)

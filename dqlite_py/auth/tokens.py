@@ -16,32 +16,32 @@ from typing import Any, NamedTuple, Protocol
 
 from dqlite_py import errors
 from dqlite_py.auth import tables
-from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.book import AuthCache
 from dqlite_py.auth.refusals import InvalidAuthToken
 from dqlite_py.auth.state import Caller
-from dqlite_py.loop.askers import checking
+from dqlite_py.loop.askers import bypass_backpressure
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.seams import Random
 
 log = logging.getLogger(__name__)
 
-LETTERS = 16  # etcd behaviour; 91 bits
+TOKEN_LETTER_COUNT = 16  # etcd behaviour; 91 bits
 SHA256_BYTES = 32
-PERIODS = 10  # how often token use is reported within one TTL
-MIN_PERIOD_S = 0.1
-MOST_REMEMBERED = 100_000
-MOST_EXPIRED = 1000  # keeps one command from holding the writer for long
+USAGE_REPORTS_PER_TTL = 10  # how often token use is reported within one TTL
+MIN_REPORT_INTERVAL_S = 0.1
+MAX_CACHED_TOKENS = 100_000
+MAX_EXPIRED_PER_COMMAND = 1000  # keeps one command from holding the writer for long
 _TOUCH = "auth.touch"
 _TOUCH_TIMEOUT_S = 5.0
 
 
-class TokenKind(Protocol):
+class TokenProvider(Protocol):
     """Issues tokens at login, and validates them on later requests."""
 
-    async def assign(self, caller: Caller) -> str:
+    async def issue_token(self, caller: Caller) -> str:
         """Return a new token. Raises AuthOldRevision if the caller must be authenticated again."""
 
-    async def caller(self, token: str) -> Caller:
+    async def identify_caller(self, token: str) -> Caller:
         """Return the user that the token belongs to. Raises InvalidAuthToken."""
 
     async def run(self) -> None:
@@ -65,7 +65,7 @@ class AuthCommands(Protocol):
         """Delete expired tokens. The command is never forwarded, so this member must lead."""
 
 
-class _Known(NamedTuple):
+class _CachedToken(NamedTuple):
     user: str
     version: bytes  # of the auth state in which the token's row existed
     used_s: float
@@ -82,7 +82,7 @@ class SimpleTokens:
     def __init__(
         self,
         replica: ReplicaPort,
-        book: AuthBook,
+        auth_cache: AuthCache,
         commands: AuthCommands,
         random: Random,
         now_s: Callable[[], float],
@@ -90,70 +90,70 @@ class SimpleTokens:
         ttl_s: float,
     ) -> None:
         self._replica = replica
-        self._book = book
+        self._auth_cache = auth_cache
         self._commands = commands
         self._random = random
         self._now_s = now_s
         self._ttl_s = ttl_s
-        self._period_s = max(MIN_PERIOD_S, ttl_s / PERIODS)
-        self._known: dict[bytes, _Known] = {}
+        self._report_interval_s = max(MIN_REPORT_INTERVAL_S, ttl_s / USAGE_REPORTS_PER_TTL)
+        self._cached: dict[bytes, _CachedToken] = {}
         self._used: set[bytes] = set()
         self._deadlines_s: dict[bytes, float] = {}  # expiry times; only on the leader
         replica.register_call(_TOUCH, self._serve_touch)
         replica.add_leadership_listener(self)
 
     # --- tokens --------------------------------------------------------------------------------
-    async def assign(self, caller: Caller) -> str:
+    async def issue_token(self, caller: Caller) -> str:
         """Return a new token, once it is committed."""
         letters = "".join(
             string.ascii_letters[self._random.randrange(0, len(string.ascii_letters))]
-            for _ in range(LETTERS)
+            for _ in range(TOKEN_LETTER_COUNT)
         )
         await self._commands.store(caller, _sha256(letters))
         return f"{letters}.{self._replica.applied_index}"
 
-    async def caller(self, token: str) -> Caller:
+    async def identify_caller(self, token: str) -> Caller:
         """Return the token's user. A member that lags behind the token's index catches up first."""
         letters, _, index = token.partition(".")
         sha256 = _sha256(letters)
-        state = await self._book.known()
-        known, now_s = self._known.get(sha256), self._now_s()
-        if known is None or known.version != state.version or self._is_idle(known, now_s):
+        state = await self._auth_cache.committed_state()
+        cached, now_s = self._cached.get(sha256), self._now_s()
+        if cached is None or cached.version != state.version or self._is_idle(cached, now_s):
             if index.isdecimal() and int(index[:20]) > self._replica.applied_index:
-                await self._replica.barrier()
-                state = await self._book.known()
+                await self._replica.read_barrier()
+                state = await self._auth_cache.committed_state()
             # Cache the token under the state from before the read, because a concurrent change of
             # users may have invalidated it.
-            with checking():
-                user = await self._replica.read_gated(
+            with bypass_backpressure():
+                user = await self._replica.read_committed(
                     lambda session: tables.token_user(session, sha256)
                 )
             if user is None or user not in state.users:
-                self._known.pop(sha256, None)
+                self._cached.pop(sha256, None)
                 raise InvalidAuthToken
-            known = _Known(user, state.version, now_s)
-            if len(self._known) >= MOST_REMEMBERED:
-                self._known.clear()
-        self._known[sha256] = known._replace(used_s=now_s)
+            cached = _CachedToken(user, state.version, now_s)
+            if len(self._cached) >= MAX_CACHED_TOKENS:
+                self._cached.clear()
+        self._cached[sha256] = cached._replace(used_s=now_s)
         self._used.add(sha256)
-        return Caller(known.user, state.revision)
+        return Caller(cached.user, state.revision)
 
-    def _is_idle(self, known: _Known, now_s: float) -> bool:
-        return now_s - known.used_s >= self._ttl_s
+    def _is_idle(self, cached: _CachedToken, now_s: float) -> bool:
+        return now_s - cached.used_s >= self._ttl_s
 
     # --- expiry -----------------------------------------------------------------------------------
     async def run(self) -> None:
         """Periodically report token use and, on the leader, delete expired tokens."""
         while True:
-            await asyncio.sleep(self._period_s)
+            await asyncio.sleep(self._report_interval_s)
             try:
-                await self.look_round()
+                await self.report_usage_and_expire()
             except errors.DqliteError as failure:
                 if isinstance(failure, errors.Fatal):
                     raise
                 log.info("tokens not looked after", extra={"reason": str(failure)})
 
-    async def look_round(self) -> None:
+    async def report_usage_and_expire(self) -> None:
         """Report the tokens used since the last call to the leader; if leading, expire tokens.
 
         Raises the replica's errors. Tokens that could not be reported are included in the next
@@ -187,16 +187,16 @@ class SimpleTokens:
         return b""
 
     async def _expire(self) -> None:
-        stored = await self._replica.read_gated(tables.tokens)
+        stored = await self._replica.read_committed(tables.token_hashes)
         now_s, deadline_s = self._now_s(), self._deadline_s()
         known = self._deadlines_s
         self._deadlines_s = {sha256: known.get(sha256, deadline_s) for sha256 in stored}
         expired = [sha256 for sha256, at_s in self._deadlines_s.items() if at_s <= now_s]
-        for start in range(0, len(expired), MOST_EXPIRED):
-            await self._commands.expire(expired[start : start + MOST_EXPIRED])
+        for start in range(0, len(expired), MAX_EXPIRED_PER_COMMAND):
+            await self._commands.expire(expired[start : start + MAX_EXPIRED_PER_COMMAND])
 
     def _deadline_s(self) -> float:
-        return self._now_s() + self._ttl_s + self._period_s  # reports may be a period late
+        return self._now_s() + self._ttl_s + self._report_interval_s  # reports may be a period late
 
 
 def _sha256(letters: str) -> bytes:

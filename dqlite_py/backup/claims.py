@@ -16,37 +16,41 @@ from typing import Final, TypeVar
 from urllib.parse import quote
 
 from dqlite_py.backup import storage
-from dqlite_py.backup.destination import Destination
-from dqlite_py.backup.inventory import Inventory
+from dqlite_py.backup.destination import BackupDestination
+from dqlite_py.backup.inventory import BackupInventory
 from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.threads import beside
+from dqlite_py.backup.threads import run_in_backup_thread
 
 T = TypeVar("T")
-POLL_S: Final = 1.0
-RENEW_S: Final = 4.0
-EXPIRY_S: Final = 15.0
+CLAIM_POLL_INTERVAL_S: Final = 1.0
+CLAIM_RENEW_INTERVAL_S: Final = 4.0
+CLAIM_EXPIRY_S: Final = 15.0
 _SUFFIX: Final = ".claim"
 
 log = logging.getLogger(__name__)
 
 
-class Claim:
+class UploadClaim:
     """One member's exclusive right to upload a snapshot. Methods raise SnapshotRefused."""
 
     def __init__(
-        self, destination: Destination, cluster_id: int, member_id: int, now_s: Callable[[], float]
+        self,
+        destination: BackupDestination,
+        cluster_id: int,
+        member_id: int,
+        now_s: Callable[[], float],
     ) -> None:
         """``now_s`` is a monotonic clock."""
-        self._place = destination.place
+        self._place = destination.location
         self._prefix = f".{cluster_id:x}-"
         # A member of another cluster with the same name would choose the same file name.
-        self._suffix = f"+{quote(destination.node, safe='')}{_SUFFIX}"
+        self._suffix = f"+{quote(destination.member_name, safe='')}{_SUFFIX}"
         self._name = f"{self._prefix}{member_id:x}{self._suffix}"
         self._now_s = now_s
         self._size_bytes = 0  # 0: not claimed
         self._first_seen_s: dict[tuple[str, int], float] = {}  # of the claims in the last listing
 
-    async def contend(self, inventory: Inventory) -> bool:
+    async def try_acquire(self, inventory: BackupInventory) -> bool:
         """Advance the claim after a listing. Return whether it is won; if not, list and retry."""
         rivals = await self._rivals(inventory)
         if rivals and (not self._size_bytes or min(rivals) < self._name):
@@ -56,14 +60,14 @@ class Claim:
         else:
             await self._renew()
         if rivals:
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(CLAIM_POLL_INTERVAL_S)
         return False
 
     async def hold_during(self, work: Awaitable[T]) -> T:
         """Return the result of ``work``, and renew the claim while it runs."""
         running = asyncio.ensure_future(work)
         try:
-            while not (await asyncio.wait([running], timeout=RENEW_S))[0]:
+            while not (await asyncio.wait([running], timeout=CLAIM_RENEW_INTERVAL_S))[0]:
                 try:
                     await self._renew()
                 except SnapshotRefused as error:
@@ -79,7 +83,7 @@ class Claim:
             self._size_bytes = 0
             await self._remove(self._name)
 
-    async def _rivals(self, inventory: Inventory) -> list[str]:
+    async def _rivals(self, inventory: BackupInventory) -> list[str]:
         now_s = self._now_s()
         self._first_seen_s = {
             (name, size): self._first_seen_s.get((name, size), now_s)
@@ -89,7 +93,7 @@ class Claim:
         }
         rivals = []
         for (name, _), seen_s in self._first_seen_s.items():
-            if now_s - seen_s < EXPIRY_S:
+            if now_s - seen_s < CLAIM_EXPIRY_S:
                 rivals.append(name)
             elif name.startswith(self._prefix):
                 await self._remove(name)
@@ -100,13 +104,13 @@ class Claim:
         path, content = os.path.join(self._place, self._name), b"\n" * self._size_bytes
 
         def write(_tick: Callable[[], None]) -> None:
-            storage.make(self._place)
+            storage.create_destination(self._place)
             storage.store_bytes(path, [content])
 
-        await beside(write)
+        await run_in_backup_thread(write)
 
     async def _remove(self, name: str) -> None:
         try:
-            await beside(lambda _: storage.unlink(os.path.join(self._place, name)))
+            await run_in_backup_thread(lambda _: storage.unlink(os.path.join(self._place, name)))
         except SnapshotRefused as error:
             log.warning("backup claim not removed", extra={"reason": error.reason})

@@ -9,24 +9,24 @@ from typing import Any, Final, TypeVar
 
 import apsw
 
-from dqlite_py.sql.limits import SqlLimits, Work
+from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.costs import TOKENS, VALUE_BYTES_MAX, schema_text_bytes
-from dqlite_py.sqlite.guard import TEXT_BYTES_MAX, Guard
-from dqlite_py.sqlite.statements import ERROR, StatementError, Statements
-from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.costs import MAX_VALUE_BYTES, TOKEN_PATTERN, schema_text_bytes
+from dqlite_py.sqlite.guard import MAX_STATEMENT_BYTES, Authorizer
+from dqlite_py.sqlite.statements import SQLITE_ERROR, StatementError, StatementRunner
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqltext import statement_pattern
 
 T = TypeVar("T")
 
-STATEMENT_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX + (1 << 20)  # the largest row, in hexadecimal
-WRITABLE_SCHEMA: Final = statement_pattern(r"pragma\s+writable_schema\s*=\s*(\w+)\s*;?")
+MAX_DUMP_STATEMENT_BYTES: Final = 2 * MAX_VALUE_BYTES + (1 << 20)  # the largest row, in hexadecimal
+WRITABLE_SCHEMA_PRAGMA: Final = statement_pattern(r"pragma\s+writable_schema\s*=\s*(\w+)\s*;?")
 _PROGRESS_STEPS: Final = 20_000
 _TOO_EXPENSIVE: Final = "it takes too much time or memory: download the database file instead"
 _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statement
 
 
-class SupervisedFile:
+class SupervisedConnection:
     """A connection under the limits for users' statements, because it may evaluate their views."""
 
     def __init__(
@@ -35,15 +35,15 @@ class SupervisedFile:
         self._connect = connect
         self._is_cancelled = is_cancelled
         self._connection: apsw.Connection | None = None
-        self._work = Work(0, SqlLimits().statements_s)
+        self._work = CpuDeadline(0, SqlLimits().write_cpu_s)
 
     def run(self, step: Callable[[], T]) -> T:
         """Run a step within the limits of one statement. Raises StatementError."""
         execution = None
         try:
             self._connection = self._connection or self._connect()
-            self._work.begin()
-            execution = SUPERVISOR.start(self._connection, self)
+            self._work.start()
+            execution = STATEMENT_SUPERVISOR.start(self._connection, self)
             return step()
         except (MemoryError, apsw.NoMemError):
             raise _too_big(_TOO_EXPENSIVE) from None
@@ -51,7 +51,7 @@ class SupervisedFile:
             raise _statement_error(error) from error
         finally:
             if execution is not None:
-                SUPERVISOR.finish(execution)
+                STATEMENT_SUPERVISOR.finish(execution)
                 if execution.stop_reason is not None:  # it can show as any error, or as none
                     raise _too_big(_TOO_EXPENSIVE)
 
@@ -78,7 +78,9 @@ def vacuum_into(source: str, target: str, is_cancelled: Callable[[], bool]) -> N
     """Write a compact copy of ``source`` with the same rowids. Raises StatementError."""
     try:
         with closing(apsw.Connection(source)) as connection:
-            Guard.of(connection)  # registers the functions that indexes and constraints may use
+            Authorizer.for_connection(
+                connection
+            )  # registers the functions that indexes and constraints may use
             connection.set_progress_handler(is_cancelled, _PROGRESS_STEPS)
             connection.execute("PRAGMA synchronous=OFF")
             connection.execute("VACUUM INTO ?", (target,))
@@ -104,8 +106,8 @@ def apply_dump(
             pages = connection.pragma("page_count")
             pages += growth_bytes_max // connection.pragma("page_size")
             connection.pragma("max_page_count", pages)
-            Guard.of(connection).state.put(state)
-            connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, STATEMENT_BYTES_MAX)
+            Authorizer.for_connection(connection).state.apply(state)
+            connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, MAX_DUMP_STATEMENT_BYTES)
             connection.execute("BEGIN")
             for sql in dump:
                 if is_cancelled():
@@ -117,36 +119,42 @@ def apply_dump(
 
 
 def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], bool]) -> None:
-    if pragma := WRITABLE_SCHEMA.fullmatch(sql):
+    if pragma := WRITABLE_SCHEMA_PRAGMA.fullmatch(sql):
         connection.execute(f"PRAGMA writable_schema={pragma[1]}")
         _load_schema(connection)
         return
-    tokens_max = SUPERVISOR.budget_bytes // _TOKEN_BYTES
-    if len(sql) > TEXT_BYTES_MAX and any(islice(TOKENS.finditer(sql), tokens_max, None)):
+    tokens_max = STATEMENT_SUPERVISOR.budget_bytes // _TOKEN_BYTES
+    if len(sql) > MAX_STATEMENT_BYTES and any(
+        islice(TOKEN_PATTERN.finditer(sql), tokens_max, None)
+    ):
         raise _too_big(f"a statement has more than {tokens_max} tokens: split it")
-    statements = Statements(connection, is_late=is_cancelled, result_bytes_max=0, savepoints=True)
+    statements = StatementRunner(
+        connection, is_late=is_cancelled, max_result_bytes=0, savepoints=True
+    )
     try:
-        statements.run(sql, take=_discard)
-        touched = statements.touched()
+        statements.run(sql, consume=_discard)
+        touched = statements.table_access()
     finally:
-        Guard.of(connection).text = ""  # only the garbage collector frees a guard
-    if touched.is_savepoint or "sqlite_master" in touched.names:
+        Authorizer.for_connection(connection).sql = ""  # only the garbage collector frees a guard
+    if touched.is_savepoint or "sqlite_master" in touched.object_names:
         _load_schema(connection)
 
 
 def _load_schema(connection: apsw.Connection) -> None:
     """Check definitions that the dump may have written directly, within the memory budget."""
-    guard = Guard.of(connection)
-    guard.limits.supervise_checks(None)
+    guard = Authorizer.for_connection(connection)
+    guard.limits.supervise_internal_work(None)
     try:
-        if schema_text_bytes(connection) > SUPERVISOR.schema_bytes_max:
-            raise _too_big(f"the schema has more than {SUPERVISOR.schema_bytes_max >> 20} MiB")
-        guard.see_schema(connection)
+        if schema_text_bytes(connection) > STATEMENT_SUPERVISOR.max_schema_bytes:
+            raise _too_big(
+                f"the schema has more than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB"
+            )
+        guard.refresh_schema(connection)
     except MemoryError:
         raise _too_big("the schema needs too much memory") from None
     finally:
         guard.limits.end()
-    if guard.limits.too_deep:
+    if guard.limits.too_deep_objects:
         raise _too_big("the views, triggers or generated columns are nested too deeply")
 
 
@@ -160,5 +168,5 @@ def _discard(_columns: object, rows: Iterable[object]) -> None:
 
 
 def _statement_error(error: apsw.Error) -> StatementError:
-    code = getattr(error, "extendedresult", ERROR)
+    code = getattr(error, "extendedresult", SQLITE_ERROR)
     return StatementError(code=code, message=str(error), statement=0, offset=-1)

@@ -7,48 +7,48 @@ import os
 from dataclasses import field
 
 from dqlite_py.backup import folder, storage
-from dqlite_py.backup.encryption import Recipients
+from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.health import DestinationHealth
-from dqlite_py.backup.inventory import Snapshot, Timeline, fork_marker
+from dqlite_py.backup.inventory import ListedSnapshot, Timeline, fork_marker_name
 from dqlite_py.backup.storage import SnapshotRefused
-from dqlite_py.backup.threads import beside
+from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.records import dataclass
 
 
 @dataclass(slots=True)
-class Destination:
+class BackupDestination:
     """A directory or bucket that this member writes backups to. Event loop only."""
 
-    place: str
-    node: str
-    recipients: Recipients
+    location: str
+    member_name: str
+    recipients: AgeRecipients
     health: DestinationHealth
     # The archiver sets this when its changes have no snapshot to be replayed on.
-    base_wanted: asyncio.Event = field(default_factory=asyncio.Event)
+    base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def observe(self, timeline: Timeline, now_s: float) -> None:
+    def update_health(self, timeline: Timeline, now_s: float) -> None:
         """Update the health record from a listing, which includes other members' snapshots."""
-        newest = newest_automatic(timeline, now_s)
+        newest = newest_automatic_snapshot(timeline, now_s)
         self.health.snapshot_unix_s = newest.file.unix_s if newest else 0.0
         self.health.snapshot_size_bytes = newest.file.size_bytes if newest else 0
 
-    async def disown(self, cluster_id: int) -> SnapshotRefused:
+    async def mark_forked(self, cluster_id: int) -> SnapshotRefused:
         """Mark the cluster's backups as an abandoned history, and return the error to report."""
-        path = os.path.join(self.place, fork_marker(cluster_id))
-        await beside(lambda _: storage.store_bytes(path, []))
+        path = os.path.join(self.location, fork_marker_name(cluster_id))
+        await run_in_backup_thread(lambda _: storage.store_bytes(path, []))
         return SnapshotRefused(
-            reason=f"{self.place} has backups of changes that are not in this cluster's log, "
+            reason=f"{self.location} has backups of changes that are not in this cluster's log, "
             "probably because a data directory was replaced by an older copy. Move all files in it "
             "to another directory, so that a new series of backups can begin"
         )
 
 
-def newest_automatic(timeline: Timeline, now_s: float) -> Snapshot | None:
+def newest_automatic_snapshot(timeline: Timeline, now_s: float) -> ListedSnapshot | None:
     """Return the newest scheduled or base snapshot that is not stale."""
     automatic = [
         snapshot
         for snapshot in timeline.snapshots
-        if snapshot.origin.trigger or snapshot.file.series.startswith(f"{folder.SCHEDULED}-")
+        if snapshot.origin.trigger or snapshot.file.series.startswith(f"{folder.SCHEDULED_PREFIX}-")
     ]
     fresh = (snapshot for snapshot in automatic if not snapshot.origin.stale)
-    return max(fresh, key=lambda snapshot: snapshot.recency(now_s), default=None)
+    return max(fresh, key=lambda snapshot: snapshot.recency_key(now_s), default=None)

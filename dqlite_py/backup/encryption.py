@@ -12,10 +12,10 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from dqlite_py.backup.storage import SnapshotRefused, Write
+from dqlite_py.backup.storage import SnapshotRefused, WriteFunction
 from dqlite_py.records import dataclass
 
-SUFFIX: Final = ".age"
+ENCRYPTED_SUFFIX: Final = ".age"
 MAGIC_BYTES: Final = 34  # of a file's beginning that ``is_encrypted`` needs
 _MAGICS: Final = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
 _MAX_KEY_FILE_BYTES: Final = 1 << 20
@@ -28,7 +28,7 @@ class KeyRequired(SnapshotRefused):
 
 
 @dataclass(frozen=True, slots=True)
-class Recipients:
+class AgeRecipients:
     """Validated public keys. An empty set is falsy and means that nothing is encrypted."""
 
     keys: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class Recipients:
         return bool(self.keys)
 
 
-class Identities:
+class AgeIdentities:
     """Private keys, which ``repr`` does not reveal. An empty set is falsy."""
 
     __slots__ = ("_keys",)
@@ -54,8 +54,8 @@ class Identities:
         return self._keys
 
 
-NO_RECIPIENTS: Final = Recipients()
-NO_IDENTITIES: Final = Identities()
+NO_RECIPIENTS: Final = AgeRecipients()
+NO_IDENTITIES: Final = AgeIdentities()
 
 
 def _library() -> Any:
@@ -70,7 +70,7 @@ def _library() -> Any:
 
 
 # --- keys -----------------------------------------------------------------------------------------
-def parse_recipients(text: str) -> Recipients:
+def parse_recipients(text: str) -> AgeRecipients:
     """Parse a comma-separated list of public keys and paths of recipients files.
 
     A key is an age key (``age1...``) or an SSH key (``ssh-ed25519 ...``, ``ssh-rsa ...``). Empty
@@ -87,7 +87,7 @@ def parse_recipients(text: str) -> Recipients:
             keys += _recipients_in(item)
     if not keys:
         raise SnapshotRefused(reason=f"the list of recipients {text!r} contains no public key")
-    return Recipients(tuple(dict.fromkeys(keys)))
+    return AgeRecipients(tuple(dict.fromkeys(keys)))
 
 
 def _recipients_in(path: str) -> list[str]:
@@ -123,9 +123,9 @@ def _recipient(key: str) -> Any:
     return (library.ssh if key.startswith("ssh-") else library.x25519).Recipient.from_str(key)
 
 
-def load_identities(paths: Sequence[str]) -> Identities:
+def load_identities(paths: Sequence[str]) -> AgeIdentities:
     """Read private keys from files written by `age-keygen`, or from SSH private key files."""
-    return Identities(key for path in paths for key in _identities_in(path))
+    return AgeIdentities(key for path in paths for key in _identities_in(path))
 
 
 def _identities_in(path: str) -> list[Any]:
@@ -191,21 +191,21 @@ def is_encrypted(beginning: bytes) -> bool:
     return beginning.startswith(_MAGICS)
 
 
-def encrypt_bytes(data: bytes, recipients: Recipients) -> bytes:
+def encrypt_bytes(data: bytes, recipients: AgeRecipients) -> bytes:
     """Return ``data`` as an age file. ``recipients`` must not be empty."""
     chunks: list[bytes] = []
     encrypt([data], chunks.append, recipients)
     return b"".join(chunks)
 
 
-def decrypt_bytes(data: bytes, identities: Identities, what: str) -> bytes:
+def decrypt_bytes(data: bytes, identities: AgeIdentities, what: str) -> bytes:
     """Return the plaintext of an age file, which messages call ``what``. See ``decrypt``."""
     chunks: list[bytes] = []
     decrypt([data], chunks.append, identities, what)
     return b"".join(chunks)
 
 
-def encrypt(chunks: Iterable[bytes], write: Write, recipients: Recipients) -> None:
+def encrypt(chunks: Iterable[bytes], write: WriteFunction, recipients: AgeRecipients) -> None:
     """Encrypt a stream in constant memory. Exceptions of ``chunks`` and ``write`` propagate."""
     library = _library()
     keys = [_recipient(key) for key in recipients.keys]
@@ -215,7 +215,9 @@ def encrypt(chunks: Iterable[bytes], write: Write, recipients: Recipients) -> No
         raise SnapshotRefused(reason=f"cannot encrypt the backup: {error}") from error
 
 
-def decrypt(chunks: Iterable[bytes], write: Write, identities: Identities, what: str) -> None:
+def decrypt(
+    chunks: Iterable[bytes], write: WriteFunction, identities: AgeIdentities, what: str
+) -> None:
     """Decrypt a stream in constant memory. Exceptions of ``chunks`` and ``write`` propagate.
 
     Raises KeyRequired if no identity matches. Damage is detected when it is reached, so the output
@@ -237,7 +239,7 @@ def decrypt(chunks: Iterable[bytes], write: Write, identities: Identities, what:
         raise SnapshotRefused(reason=" ".join(reason.split())) from error
 
 
-def require_identities(identities: Identities, what: str) -> None:
+def require_identities(identities: AgeIdentities, what: str) -> None:
     """Raise KeyRequired for the encrypted file ``what`` if there are no identities."""
     if not identities:
         raise KeyRequired(
@@ -253,7 +255,7 @@ class _Pipe:
     The pipe therefore records the first exception and raises it when pyrage returns.
     """
 
-    def __init__(self, chunks: Iterable[bytes], write: Write) -> None:
+    def __init__(self, chunks: Iterable[bytes], write: WriteFunction) -> None:
         self._chunks = iter(chunks)
         self._chunk = io.BytesIO()
         self._write = write

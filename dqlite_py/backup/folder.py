@@ -8,16 +8,18 @@ from typing import Final
 from urllib.parse import quote
 
 from dqlite_py.backup import encryption, storage
-from dqlite_py.backup.archive import SUFFIX
+from dqlite_py.backup.archive import SNAPSHOT_SUFFIX
 from dqlite_py.records import dataclass
 
-SCHEDULED: Final = "scheduled"
-BASE: Final = "base"  # for a snapshot that a server saved because archived changes had no base
+SCHEDULED_PREFIX: Final = "scheduled"
+BASE_PREFIX: Final = (
+    "base"  # for a snapshot that a server saved because archived changes had no base
+)
 _NAME: Final = re.compile(r"(?P<series>.+)-(?P<time>[0-9]{1,11})\.zip(?:\.age)?")
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SnapshotName:
     """A file in a destination, with the fields that are encoded in its snapshot name."""
 
     path: str
@@ -31,28 +33,32 @@ class Found:
         return os.path.basename(self.path)
 
 
-def series_of(name: str, node: str) -> str:
+def series_prefix(name: str, node: str) -> str:
     """Return the prefix that the snapshots of one purpose and one member share."""
     return f"{quote(name, safe='')}-{quote(node, safe='')}"
 
 
-def file_name(series: str, unix_s: float, *, encrypted: bool = False) -> str:
+def format_file_name(series: str, unix_s: float, *, encrypted: bool = False) -> str:
     """Return the name of a snapshot, in k3s's form NAME-NODE-UNIXTIME."""
-    return f"{series}-{int(unix_s)}{SUFFIX}{encryption.SUFFIX if encrypted else ''}"
+    return (
+        f"{series}-{int(unix_s)}{SNAPSHOT_SUFFIX}{encryption.ENCRYPTED_SUFFIX if encrypted else ''}"
+    )
 
 
-def parse_name(place: str, name: str, size_bytes: int = 0) -> Found | None:
+def parse_name(location: str, name: str, size_bytes: int = 0) -> SnapshotName | None:
     """Return the snapshot that has this file name, or None for any other file."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
-    return Found(os.path.join(place, name), match["series"], int(match["time"]), size_bytes)
+    return SnapshotName(
+        os.path.join(location, name), match["series"], int(match["time"]), size_bytes
+    )
 
 
-def snapshots_in(place: str) -> list[Found]:
+def list_snapshots(location: str) -> list[SnapshotName]:
     """Return the snapshots in a destination by their names alone, the newest first.
 
     A missing directory has none. Raises SnapshotRefused if the destination cannot be listed.
     """
-    parsed = (parse_name(place, name, size) for name, size in storage.files_in(place))
+    parsed = (parse_name(location, name, size) for name, size in storage.list_files(location))
     return sorted(filter(None, parsed), key=lambda found: (-found.unix_s, found.name))

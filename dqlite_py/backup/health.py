@@ -14,17 +14,17 @@ class DestinationHealth:
     The tasks that write to the destination update it on the event loop. Times are Unix seconds.
     """
 
-    place: str
+    location: str
     # The newest snapshot that is not stale; zeros if there is none.
     snapshot_unix_s: float = 0.0
     snapshot_size_bytes: int = 0
-    snapshot_took_s: float = 0.0  # of the last snapshot that this process saved
+    snapshot_duration_s: float = 0.0  # of the last snapshot that this process saved
     snapshot_failures: int = 0
     snapshot_error: str = ""  # why the last attempt failed; empty after a success
     # When the oldest snapshot that is still missing became due; 0 if none is missing. It stays set
     # while an attempt runs, so that a destination that hangs is noticed.
     snapshot_due_unix_s: float = 0.0
-    archive_every_s: float = 0.0  # 0: changes are not archived
+    archive_interval_s: float = 0.0  # 0: changes are not archived
     # When the archive was last known to hold every committed change; initially the server's start.
     archived_unix_s: float = 0.0
     archive_failures: int = 0

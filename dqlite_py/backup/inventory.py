@@ -14,75 +14,80 @@ from itertools import combinations
 from typing import NamedTuple
 
 from dqlite_py.backup import archive, folder, segments, storage
-from dqlite_py.backup.archive import Archive, Origin, SnapshotRefused, Summary
-from dqlite_py.backup.coverage import PRECISION_S
-from dqlite_py.backup.encryption import NO_IDENTITIES, Identities, KeyRequired
-from dqlite_py.backup.folder import Found
-from dqlite_py.backup.segments import Period, Segment, to_ms
+from dqlite_py.backup.archive import (
+    SnapshotFileReader,
+    SnapshotOrigin,
+    SnapshotRefused,
+    SnapshotSummary,
+)
+from dqlite_py.backup.coverage import COMMIT_TIME_PRECISION_S
+from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, KeyRequired
+from dqlite_py.backup.folder import SnapshotName
+from dqlite_py.backup.segments import ArchiveSegment, TimePeriod, to_ms
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.records import dataclass
 
 
-class Snapshot(NamedTuple):
+class ListedSnapshot(NamedTuple):
     """A snapshot whose manifest or sidecar could be read."""
 
-    file: Found
-    summary: Summary
+    file: SnapshotName
+    summary: SnapshotSummary
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> SnapshotOrigin:
         """The snapshot's position in its timeline."""
         return self.summary.origin
 
     @property
-    def is_dated(self) -> bool:
+    def has_trusted_time(self) -> bool:
         """Whether the snapshot is known to be the cluster's state at the snapshot's timestamp."""
         return self.origin.has_reliable_time and not self.origin.stale
 
-    def recency(self, now_s: float) -> tuple[int, int, bool, float]:
+    def recency_key(self, now_s: float) -> tuple[int, int, bool, float]:
         """Return a key that sorts newer snapshots last.
 
         Term and index order snapshots without any clock. If two have the same index, one with a
         time in the future came from a wrong clock and counts as the older.
         """
         origin = self.origin
-        return origin.term, origin.index, origin.time_s <= now_s, origin.time_s
+        return origin.term, origin.index, origin.unix_time_s <= now_s, origin.unix_time_s
 
 
-class Unreadable(NamedTuple):
+class UnreadableSnapshot(NamedTuple):
     """A file that has the name of a snapshot, but is damaged, foreign or unreachable."""
 
-    file: Found
+    file: SnapshotName
     error: SnapshotRefused
 
 
 @dataclass(slots=True)
-class Chain:
+class SegmentChain:
     """Segments that together hold every entry from ``first_index`` to ``last_index``."""
 
-    first: int
-    last: int
-    segments: list[Segment]
-
-    @property
-    def tail(self) -> Segment:
-        """The segment that ends the chain. If several do, the one whose period ends last."""
-        ending = (segment for segment in self.segments if segment.last == self.last)
-        return max(ending, key=end_ms)
-
-    def continues(self, snapshot: Snapshot) -> bool:
-        """Return whether the chain can be replayed on top of the snapshot."""
-        origin = snapshot.origin
-        return self.first <= origin.first_change and origin.index <= self.last
-
-
-class Window(NamedTuple):
-    """A period in which every moment is recoverable; a snapshot alone gives a single moment."""
-
-    period: Period
     first_index: int
     last_index: int
-    base: Snapshot  # the oldest snapshot that the window can be replayed from
+    segments: list[ArchiveSegment]
+
+    @property
+    def last_segment(self) -> ArchiveSegment:
+        """The segment that ends the chain. If several do, the one whose period ends last."""
+        ending = (segment for segment in self.segments if segment.last_index == self.last_index)
+        return max(ending, key=segment_end_ms)
+
+    def can_replay_on(self, snapshot: ListedSnapshot) -> bool:
+        """Return whether the chain can be replayed on top of the snapshot."""
+        origin = snapshot.origin
+        return self.first_index <= origin.first_replay_index and origin.index <= self.last_index
+
+
+class RecoveryWindow(NamedTuple):
+    """A period in which every moment is recoverable; a snapshot alone gives a single moment."""
+
+    period: TimePeriod
+    first_index: int
+    last_index: int
+    base_snapshot: ListedSnapshot  # the oldest snapshot that the window can be replayed from
 
 
 @dataclass(slots=True)
@@ -90,19 +95,19 @@ class Timeline:
     """The backups of one cluster id."""
 
     cluster_id: int
-    snapshots: list[Snapshot] = field(default_factory=list)  # by index, then by time
-    segments: list[Segment] = field(default_factory=list)  # by first index
+    snapshots: list[ListedSnapshot] = field(default_factory=list)  # by index, then by time
+    segments: list[ArchiveSegment] = field(default_factory=list)  # by first index
 
     @property
-    def lineage(self) -> tuple[int, int]:
+    def parent_and_branch_index(self) -> tuple[int, int]:
         """The parent timeline's id and the last index inherited from it; zeros without a parent."""
         origins = (snapshot.origin for snapshot in self.snapshots)
-        return max(((o.parent_id, o.branch_index) for o in origins), default=(0, 0))
+        return max(((o.parent_cluster_id, o.branch_index) for o in origins), default=(0, 0))
 
     @property
     def last_index(self) -> int:
         """The highest index in any file, whether or not it is recoverable."""
-        ends = [segment.last for segment in self.segments]
+        ends = [segment.last_index for segment in self.segments]
         return max(ends + [snapshot.origin.index for snapshot in self.snapshots], default=0)
 
     def has_two_histories(self) -> bool:
@@ -112,142 +117,160 @@ class Timeline:
         """
         ends = [(snapshot.origin.index, snapshot.origin.term) for snapshot in self.snapshots]
         ends += [
-            (segment.last, segment.last_term) for segment in self.segments if segment.last_term
+            (segment.last_index, segment.last_term)
+            for segment in self.segments
+            if segment.last_term
         ]
         return bool(ends) and max(ends)[1] < max(term for _, term in ends)
 
-    def late_snapshot(self) -> Snapshot | None:
+    def out_of_order_snapshot(self) -> ListedSnapshot | None:
         """Return a snapshot that has a later time than the newest files, but a lower index."""
         last = self.last_index
         # Archived changes that continue a snapshot prove that it is of the same history.
-        newest = [chain for chain in self.chains() if chain.last == last]
+        newest = [chain for chain in self.segment_chains() if chain.last_index == last]
         dated = [
-            s for s in self.snapshots if s.is_dated and not any(c.continues(s) for c in newest)
+            s
+            for s in self.snapshots
+            if s.has_trusted_time and not any(c.can_replay_on(s) for c in newest)
         ]
-        ends_ms = [end_ms(segment) for segment in self.segments if segment.last == last]
-        ends_ms += [to_ms(s.origin.time_s) for s in self.snapshots if s.origin.index == last]
-        limit_s = max(ends_ms, default=0) / 1000 + PRECISION_S
-        return next((snapshot for snapshot in dated if snapshot.origin.time_s > limit_s), None)
+        ends_ms = [
+            segment_end_ms(segment) for segment in self.segments if segment.last_index == last
+        ]
+        ends_ms += [to_ms(s.origin.unix_time_s) for s in self.snapshots if s.origin.index == last]
+        limit_s = max(ends_ms, default=0) / 1000 + COMMIT_TIME_PRECISION_S
+        return next((snapshot for snapshot in dated if snapshot.origin.unix_time_s > limit_s), None)
 
-    def lifetime(self) -> Period:
+    def lifetime(self) -> TimePeriod:
         """Return the period in which the files show that the cluster was running."""
         times = [moment for segment in self.segments for moment in segment.period or ()]
-        times += [end_ms(segment) for segment in self.segments if not segment.has_commit_times]
-        times += [to_ms(s.origin.time_s) for s in self.snapshots if s.is_dated]
+        times += [
+            segment_end_ms(segment) for segment in self.segments if not segment.has_commit_times
+        ]
+        times += [to_ms(s.origin.unix_time_s) for s in self.snapshots if s.has_trusted_time]
         # The remaining times are a last resort: a clock may have been wrong, and a stale snapshot
         # may have been taken long after its cluster ended.
-        times = times or [to_ms(snapshot.origin.time_s) for snapshot in self.snapshots]
-        times = times or [end_ms(segment) for segment in self.segments]
-        return Period(min(times), max(times))
+        times = times or [to_ms(snapshot.origin.unix_time_s) for snapshot in self.snapshots]
+        times = times or [segment_end_ms(segment) for segment in self.segments]
+        return TimePeriod(min(times), max(times))
 
-    def chains(self) -> list[Chain]:
+    def segment_chains(self) -> list[SegmentChain]:
         """Return the runs of segments without a gap, in log order."""
-        chains: list[Chain] = []
+        chains: list[SegmentChain] = []
         for segment in self.segments:
-            if not chains or segment.first > chains[-1].last + 1:
-                chains.append(Chain(segment.first, segment.last, []))
+            if not chains or segment.first_index > chains[-1].last_index + 1:
+                chains.append(SegmentChain(segment.first_index, segment.last_index, []))
             chains[-1].segments.append(segment)
-            chains[-1].last = max(chains[-1].last, segment.last)
+            chains[-1].last_index = max(chains[-1].last_index, segment.last_index)
         return chains
 
-    def lacks_base(self) -> bool:
+    def lacks_base_snapshot(self) -> bool:
         """Return whether the newest changes have no snapshot that they can be replayed on."""
-        chains = self.chains()
-        first = chains[-1].first if chains else 0
-        return all(snapshot.origin.first_change < first for snapshot in self.snapshots)
+        chains = self.segment_chains()
+        first = chains[-1].first_index if chains else 0
+        return all(snapshot.origin.first_replay_index < first for snapshot in self.snapshots)
 
-    def windows(self) -> list[Window]:
+    def recovery_windows(self) -> list[RecoveryWindow]:
         """Return the recoverable windows in log order, using only file names and manifests."""
-        windows: list[Window] = []
-        for chain in self.chains():
-            base = next(filter(chain.continues, self.snapshots), None)
+        windows: list[RecoveryWindow] = []
+        for chain in self.segment_chains():
+            base = next(filter(chain.can_replay_on, self.snapshots), None)
             if base is not None:
                 windows += _windows_of(chain, base)
         for repeated in _repeated_periods(self.segments):
             windows = [part for window in windows for part in _without(window, repeated)]
-        for snapshot in (snapshot for snapshot in self.snapshots if snapshot.is_dated):
-            origin, moment = snapshot.origin, to_ms(snapshot.origin.time_s)
+        for snapshot in (snapshot for snapshot in self.snapshots if snapshot.has_trusted_time):
+            origin, moment = snapshot.origin, to_ms(snapshot.origin.unix_time_s)
             if not any(w.first_index <= origin.index <= w.last_index for w in windows):
-                windows.append(Window(Period(moment, moment), origin.index, origin.index, snapshot))
+                windows.append(
+                    RecoveryWindow(TimePeriod(moment, moment), origin.index, origin.index, snapshot)
+                )
         return sorted(windows, key=lambda window: (window.first_index, window.period))
 
 
-def end_ms(segment: Segment) -> int:
+def segment_end_ms(segment: ArchiveSegment) -> int:
     """Return the end of the covered period, or else the time at which the segment was written."""
-    return segment.period.until_ms if segment.period else segment.unix_s * 1000
+    return segment.period.until_ms if segment.period else segment.written_unix_s * 1000
 
 
-def _windows_of(chain: Chain, base: Snapshot) -> list[Window]:
-    windows: list[Window] = []
+def _windows_of(chain: SegmentChain, base: ListedSnapshot) -> list[RecoveryWindow]:
+    windows: list[RecoveryWindow] = []
     for period, first, last in _periods_after(chain.segments, base.origin):
         previous = windows[-1] if windows else None
         if previous and previous.period.from_ms <= period.from_ms <= previous.period.until_ms:
-            merged = Period(previous.period.from_ms, max(previous.period.until_ms, period.until_ms))
+            merged = TimePeriod(
+                previous.period.from_ms, max(previous.period.until_ms, period.until_ms)
+            )
             windows[-1] = previous._replace(
                 period=merged, last_index=max(previous.last_index, last)
             )
         else:
-            windows.append(Window(period, first, last, base))
+            windows.append(RecoveryWindow(period, first, last, base))
     return windows
 
 
-def _repeated_periods(ordered: Sequence[Segment]) -> list[Period]:
+def _repeated_periods(ordered: Sequence[ArchiveSegment]) -> list[TimePeriod]:
     """Return the times that occurred twice, because the cluster's clock was set back."""
-    repeated: list[Period] = []
-    runs: dict[str, list[Period]] = defaultdict(list)  # by member, a new run at each step back
+    repeated: list[TimePeriod] = []
+    runs: dict[str, list[TimePeriod]] = defaultdict(list)  # by member, a new run at each step back
     last_index: dict[str, int] = {}
     for segment in ordered:
         if (period := segment.period) is None:
             continue
-        own = runs[segment.node]
-        follows = last_index.get(segment.node, 0) < segment.first
-        if own and not (follows and period.from_ms < own[-1].until_ms - to_ms(PRECISION_S)):
-            own[-1] = Period(own[-1].from_ms, max(own[-1].until_ms, period.until_ms))
+        own = runs[segment.member_name]
+        follows = last_index.get(segment.member_name, 0) < segment.first_index
+        if own and not (
+            follows and period.from_ms < own[-1].until_ms - to_ms(COMMIT_TIME_PRECISION_S)
+        ):
+            own[-1] = TimePeriod(own[-1].from_ms, max(own[-1].until_ms, period.until_ms))
         else:
             own.append(period)
-        last_index[segment.node] = max(segment.last, last_index.get(segment.node, 0))
+        last_index[segment.member_name] = max(
+            segment.last_index, last_index.get(segment.member_name, 0)
+        )
     for own in runs.values():
         for earlier, later in combinations(own, 2):
-            overlap = Period(max(earlier[0], later[0]), min(earlier[1], later[1]))
+            overlap = TimePeriod(max(earlier[0], later[0]), min(earlier[1], later[1]))
             repeated += [overlap] if overlap.from_ms <= overlap.until_ms else []
     return repeated
 
 
-def _without(window: Window, removed: Period) -> list[Window]:
+def _without(window: RecoveryWindow, removed: TimePeriod) -> list[RecoveryWindow]:
     from_ms, until_ms = window.period
     parts = (
-        Period(from_ms, min(until_ms, removed.from_ms - 1)),
-        Period(max(from_ms, removed.until_ms + 1), until_ms),
+        TimePeriod(from_ms, min(until_ms, removed.from_ms - 1)),
+        TimePeriod(max(from_ms, removed.until_ms + 1), until_ms),
     )
     return [window._replace(period=part) for part in parts if part.from_ms <= part.until_ms]
 
 
-def _periods_after(chain: Sequence[Segment], base: Origin) -> list[tuple[Period, int, int]]:
+def _periods_after(
+    chain: Sequence[ArchiveSegment], base: SnapshotOrigin
+) -> list[tuple[TimePeriod, int, int]]:
     """Return the periods that are covered from the base on, by time, with their index ranges."""
-    base_ms = to_ms(base.time_s)
+    base_ms = to_ms(base.unix_time_s)
     periods = []
     for segment in chain:
         period = segment.period
         if not segment.has_commit_times:  # its last entry is at most a second older than its name
-            period = Period(base_ms, (segment.unix_s - 1) * 1000)
-        if period is None or segment.last < base.index:
+            period = TimePeriod(base_ms, (segment.written_unix_s - 1) * 1000)
+        if period is None or segment.last_index < base.index:
             continue
-        if segment.first <= base.index:  # the beginning of the period precedes the base
+        if segment.first_index <= base.index:  # the beginning of the period precedes the base
             if not base.has_reliable_time:
                 continue
-            period = Period(max(period.from_ms, base_ms), period.until_ms)
+            period = TimePeriod(max(period.from_ms, base_ms), period.until_ms)
         if period.from_ms <= period.until_ms:
-            periods.append((period, max(base.index, segment.first - 1), segment.last))
+            periods.append((period, max(base.index, segment.first_index - 1), segment.last_index))
     return sorted(periods)
 
 
 @dataclass(frozen=True, slots=True)
-class Inventory:
+class BackupInventory:
     """The backups that one listing of a destination found, grouped by timeline."""
 
-    place: str
+    location: str
     timelines: dict[int, Timeline]
-    unreadable: list[Unreadable]
+    unreadable: list[UnreadableSnapshot]
     other_files: list[tuple[str, int]]  # names and sizes
 
     def timeline(self, cluster_id: int) -> Timeline:
@@ -256,82 +279,84 @@ class Inventory:
 
     def is_forked(self, cluster_id: int) -> bool:
         """Return whether a cluster is known to have diverged from the history archived here."""
-        is_marked = any(name == fork_marker(cluster_id) for name, _ in self.other_files)
+        is_marked = any(name == fork_marker_name(cluster_id) for name, _ in self.other_files)
         return is_marked or self.timeline(cluster_id).has_two_histories()
 
-    def snapshots(self) -> Iterator[Snapshot]:
+    def snapshots(self) -> Iterator[ListedSnapshot]:
         """Yield the readable snapshots of all timelines."""
         for timeline in self.timelines.values():
             yield from timeline.snapshots
 
 
-class Lister:
+class BackupLister:
     """Lists one destination repeatedly. Not thread-safe.
 
     It caches what it learned of each file. Backup files never change, so an item is valid for as
     long as a file with the same name and size is listed.
     """
 
-    def __init__(self, place: str, identities: Identities = NO_IDENTITIES) -> None:
+    def __init__(self, location: str, identities: AgeIdentities = NO_IDENTITIES) -> None:
         """``identities`` are used only for encrypted snapshots that have lost their sidecar."""
-        self._place = place
+        self._location = location
         self._identities = identities
-        self._cache: dict[tuple[str, int], Segment | Snapshot] = {}
+        self._cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
 
-    def list(self) -> Inventory:
+    def list(self) -> BackupInventory:
         """Return the current contents. Blocks; raises SnapshotRefused if listing fails."""
-        cache: dict[tuple[str, int], Segment | Snapshot] = {}
+        cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
         unreadable, other_files = [], []
-        for file in storage.files_in(self._place):
+        for file in storage.list_files(self._location):
             item = self._cache.get(file) or segments.parse_name(*file) or self._snapshot(*file)
             if item is None:
                 other_files.append(file)
-            elif isinstance(item, Unreadable):
+            elif isinstance(item, UnreadableSnapshot):
                 unreadable.append(item)
             else:
                 cache[file] = item
         self._cache = cache
-        return Inventory(self._place, _timelines(cache.values()), unreadable, other_files)
+        return BackupInventory(self._location, _timelines(cache.values()), unreadable, other_files)
 
-    def _snapshot(self, name: str, size_bytes: int) -> Snapshot | Unreadable | None:
-        found = folder.parse_name(self._place, name, size_bytes)
-        if found is None:
+    def _snapshot(self, name: str, size_bytes: int) -> ListedSnapshot | UnreadableSnapshot | None:
+        file = folder.parse_name(self._location, name, size_bytes)
+        if file is None:
             return None
         try:
-            return Snapshot(found, self._describe(found.path))
+            return ListedSnapshot(file, self._describe(file.path))
         except FileMissing:  # deleted since it was listed
             return None
         except SnapshotRefused as error:
-            return Unreadable(found, error)
+            return UnreadableSnapshot(file, error)
 
-    def _describe(self, path: str) -> Summary:
+    def _describe(self, path: str) -> SnapshotSummary:
         try:
-            return archive.describe(path)
+            return archive.read_summary(path)
         except KeyRequired:
             if not self._identities:
                 raise
-        with Archive(path, self._identities) as opened:
-            return Summary(opened.manifest.origin, opened.manifest.revision, (), is_encrypted=True)
+        with SnapshotFileReader(path, self._identities) as opened:
+            return SnapshotSummary(
+                opened.manifest.origin, opened.manifest.revision, (), is_encrypted=True
+            )
 
 
-def _timelines(items: Iterable[Segment | Snapshot]) -> dict[int, Timeline]:
+def _timelines(items: Iterable[ArchiveSegment | ListedSnapshot]) -> dict[int, Timeline]:
     snapshots, changes = defaultdict(list), defaultdict(list)
     for item in items:
-        if isinstance(item, Segment):
+        if isinstance(item, ArchiveSegment):
             changes[item.cluster_id].append(item)
         else:
             snapshots[item.origin.cluster_id].append(item)
     return {
         cluster_id: Timeline(
             cluster_id,
-            sorted(snapshots[cluster_id], key=lambda s: (s.origin.index, s.origin.time_s)),
+            sorted(snapshots[cluster_id], key=lambda s: (s.origin.index, s.origin.unix_time_s)),
             sorted(changes[cluster_id]),
         )
         for cluster_id in sorted(snapshots.keys() | changes.keys())
     }
 
 
-def fork_marker(cluster_id: int) -> str:
+def fork_marker_name(cluster_id: int) -> str:
     """Return the name of the file that marks a cluster's archive as an abandoned history."""
     return f"{cluster_id:x}.forked"
 

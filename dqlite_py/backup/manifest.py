@@ -15,35 +15,37 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import PRIMARY
+from dqlite_py.replica.catalog import PRIMARY_DATABASE
 
-FORMAT: Final = 1
+MANIFEST_FORMAT: Final = 1
 SIDECAR_FORMAT: Final = 1
 _MALFORMED: Final = (LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class SnapshotOrigin:
     """The cluster, log position and time at which a snapshot was taken."""
 
-    product: str  # of the program that wrote the snapshot
+    product_version: str  # of the program that wrote the snapshot
     cluster_id: int
     index: int  # of the last log entry in the snapshot; 0 if it does not come from a Raft log
     term: int  # of that entry
-    time_s: float  # Unix time
+    unix_time_s: float  # Unix time
     # The first entry of a large transaction that was in progress, where replay must begin. 0 means
     # the entry after ``index``.
-    changes_from: int = 0
+    open_transaction_index: int = 0
     stale: bool = False  # the member could not confirm that it had all committed entries
     trigger: str = ""  # "schedule", "base", or "" for a snapshot that a user requested
-    parent_id: int = 0  # id of the cluster that this timeline branched from; 0 if there is none
+    parent_cluster_id: int = (
+        0  # id of the cluster that this timeline branched from; 0 if there is none
+    )
     branch_index: int = 0  # the last entry that this timeline took from its parent
     has_reliable_time: bool = True  # false if no majority of the clocks agreed on ``time_s``
 
     @property
-    def first_change(self) -> int:
+    def first_replay_index(self) -> int:
         """The first log entry that is needed to replay changes on top of this snapshot."""
-        return self.changes_from or self.index + 1
+        return self.open_transaction_index or self.index + 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,16 +60,20 @@ class SavedDatabase:
     creation_index: int = 0
 
     @property
-    def member(self) -> str:
+    def zip_entry_name(self) -> str:
         """The database's path inside the ZIP file."""
-        return f"{PRIMARY}.sqlite" if self.name == PRIMARY else f"sql/{quote(self.name, '')}.sqlite"
+        return (
+            f"{PRIMARY_DATABASE}.sqlite"
+            if self.name == PRIMARY_DATABASE
+            else f"sql/{quote(self.name, '')}.sqlite"
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class SnapshotManifest:
     """The description of a snapshot. ``databases`` begins with etcd's."""
 
-    origin: Origin
+    origin: SnapshotOrigin
     revision: int
     compact_revision: int  # 0: never compacted
     databases: tuple[SavedDatabase, ...]
@@ -75,39 +81,39 @@ class Manifest:
     def to_json(self) -> str:
         """Return the content of ``manifest.json``."""
         fields = {
-            "format": FORMAT,
+            "format": MANIFEST_FORMAT,
             **_origin_to_fields(self.origin),
             "revision": self.revision,
             "compact_revision": self.compact_revision,
-            "databases": [{"file": one.member, **asdict(one)} for one in self.databases],
+            "databases": [{"file": one.zip_entry_name, **asdict(one)} for one in self.databases],
         }
         return json.dumps(fields, indent=2) + "\n"
 
     @classmethod
-    def from_json(cls, text: str | bytes) -> Manifest:
+    def from_json(cls, text: str | bytes) -> SnapshotManifest:
         """Parse ``manifest.json``, ignoring unknown fields. Raises ValueError with the reason."""
         try:
             fields = json.loads(text)
-            if fields["format"] > FORMAT:
+            if fields["format"] > MANIFEST_FORMAT:
                 raise ValueError(
-                    f"its format is {fields['format']}, this version reads up to {FORMAT}"
+                    f"its format is {fields['format']}, this version reads up to {MANIFEST_FORMAT}"
                 )
             origin = _origin_from_fields(fields)
             numbers = int(fields["revision"]), int(fields["compact_revision"])
-            databases = tuple(map(_saved, fields["databases"]))
+            databases = tuple(map(_database_from_fields, fields["databases"]))
         except _MALFORMED as error:
             raise ValueError("its manifest is none of a snapshot") from error
         names = [one.name for one in databases]
-        if names[:1] != [PRIMARY] or len(set(names)) < len(names):
+        if names[:1] != [PRIMARY_DATABASE] or len(set(names)) < len(names):
             raise ValueError("its manifest does not name etcd's database and each other one once")
         return cls(origin, *numbers, databases)
 
 
 @dataclass(frozen=True, slots=True)
-class Sidecar:
+class SnapshotSidecar:
     """The plaintext description of an encrypted snapshot."""
 
-    origin: Origin
+    origin: SnapshotOrigin
     revision: int
     size_bytes: int  # of the ciphertext
     sha256: str  # of the ciphertext, hexadecimal
@@ -126,7 +132,7 @@ class Sidecar:
         return json.dumps(fields | {"checksum": _checksum(fields)}, indent=2).encode() + b"\n"
 
     @classmethod
-    def from_json(cls, text: bytes) -> Sidecar:
+    def from_json(cls, text: bytes) -> SnapshotSidecar:
         """Inverse of ``to_json``. Raises ValueError."""
         try:
             fields = json.loads(text)
@@ -146,25 +152,25 @@ def _checksum(fields: Mapping[str, Any]) -> str:
     return sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
 
 
-def _origin_to_fields(origin: Origin) -> dict[str, Any]:
+def _origin_to_fields(origin: SnapshotOrigin) -> dict[str, Any]:
     return {
-        "product_version": origin.product,
+        "product_version": origin.product_version,
         "cluster_id": f"{origin.cluster_id:x}",
-        "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(origin.time_s)),
-        "unix_time": origin.time_s,
+        "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(origin.unix_time_s)),
+        "unix_time": origin.unix_time_s,
         "index": origin.index,
         "term": origin.term,
-        "changes_from": origin.changes_from,
+        "changes_from": origin.open_transaction_index,
         "stale": origin.stale,
         "trigger": origin.trigger,
-        "parent_id": f"{origin.parent_id:x}",
+        "parent_id": f"{origin.parent_cluster_id:x}",
         "branch_index": origin.branch_index,
         "reliable_time": origin.has_reliable_time,
     }
 
 
-def _origin_from_fields(fields: Mapping[str, Any]) -> Origin:
-    origin = Origin(
+def _origin_from_fields(fields: Mapping[str, Any]) -> SnapshotOrigin:
+    origin = SnapshotOrigin(
         str(fields["product_version"]),
         int(fields["cluster_id"], 16),
         int(fields["index"]),
@@ -177,11 +183,11 @@ def _origin_from_fields(fields: Mapping[str, Any]) -> Origin:
         int(fields.get("branch_index", 0)),
         bool(fields.get("reliable_time", True)),
     )
-    datetime.fromtimestamp(origin.time_s, UTC)  # raises for a time that cannot be displayed
+    datetime.fromtimestamp(origin.unix_time_s, UTC)  # raises for a time that cannot be displayed
     return origin
 
 
-def _saved(fields: Mapping[str, Any]) -> SavedDatabase:
+def _database_from_fields(fields: Mapping[str, Any]) -> SavedDatabase:
     return SavedDatabase(
         str(fields["name"]),
         int(fields["size_bytes"]),

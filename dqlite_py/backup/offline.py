@@ -18,9 +18,9 @@ from random import SystemRandom
 from typing import Final
 
 from dqlite_py.backup import archive, restore, rollback, s3, scratch
-from dqlite_py.backup.archive import Manifest, Origin, SnapshotRefused
-from dqlite_py.backup.encryption import NO_RECIPIENTS, Recipients
-from dqlite_py.backup.saving import sources_of
+from dqlite_py.backup.archive import SnapshotManifest, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
+from dqlite_py.backup.saving import database_sources
 from dqlite_py.cluster import ids
 from dqlite_py.cluster import reset as resets
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
@@ -35,20 +35,20 @@ from dqlite_py.journal.datadir import (
     ROLLBACK_FILE,
     DataDir,
 )
-from dqlite_py.journal.log_writer import AppendBatch, StorageLimits
+from dqlite_py.journal.log_writer import AppendBatch, LogStorageLimits
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.journal.recovery import SPARE_SUFFIX
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.raft import HardState
 from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.assembly import ReplicaSettings, World, assemble
+from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.export import ClusterCopy
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Stream
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.threads import ThreadWorkers
+from dqlite_py.system.threads import ThreadWorkerFactory
 
 _COPIED: Final = (
     IDENTITY_FILE,
@@ -64,12 +64,14 @@ _FAILURES: Final = {
     TimeoutError: "its keyspace is damaged or missing",
 }
 _THREAD_JOIN_S: Final = 5.0
-_OPEN_S: Final = 60.0  # a damaged keyspace would wait forever for the copy of another member
+_OPEN_TIMEOUT_S: Final = (
+    60.0  # a damaged keyspace would wait forever for the copy of another member
+)
 
 
-def save(
-    data_dir: str, path: str, recipients: Recipients = NO_RECIPIENTS, *, product: str = ""
-) -> Manifest:
+def save_offline_snapshot(
+    data_dir: str, path: str, recipients: AgeRecipients = NO_RECIPIENTS, *, product: str = ""
+) -> SnapshotManifest:
     """Write a snapshot of everything that the stopped member knew to be committed. Blocks.
 
     The snapshot is marked stale unless the member is the only voter. Temporary files of about
@@ -78,9 +80,9 @@ def save(
     """
     if not DataDir.has_identity(OsDisk(), data_dir):
         raise SnapshotRefused(reason=f"{data_dir} has no member's data: check --data-dir")
-    parent = "" if s3.is_in_bucket(path) else os.path.dirname(path) or "."
+    parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
     try:
-        with scratch.folder(parent) as copy:
+        with scratch.temporary_directory(parent) as copy:
             written_s = _copy(data_dir, copy)
             try:
                 with closing(DataDir.open(OsDisk(), copy)) as datadir:
@@ -133,15 +135,15 @@ def _locked(data_dir: str) -> Iterator[None]:
         yield
 
 
-def _prepare(datadir: DataDir, original: str, product: str, written_s: float) -> Origin:
+def _prepare(datadir: DataDir, original: str, product: str, written_s: float) -> SnapshotOrigin:
     """Turn the copy into a passive observer. Return the origin, with the index to wait for."""
-    disk, record = OsDisk(), rollback.load(datadir)
+    disk, record = OsDisk(), rollback.load_record(datadir)
     if record is not None and not record.is_done:
         raise SnapshotRefused(
             reason=f"a rollback of {original} was interrupted: repeat it, or start the server once"
         )
-    restore.settle(datadir, disk)
-    resets.finish(datadir, disk)
+    restore.install_staged(datadir, disk)
+    resets.finish_interrupted_reset(datadir, disk)
     manifest = resets.load_manifest(datadir, disk)
     catalog, members = catalogs.decode(manifest.payload), resets.committed_members(datadir, disk)
     identity = datadir.identity
@@ -159,10 +161,14 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
     if commit <= 1 and not catalog.databases:
         raise SnapshotRefused(reason=f"{original} never received any data: use another member's")
     # Under an id that is not a member's, the replica never campaigns and so appends nothing.
-    observer = ids.added_member_id((), 0, (*catalog.removed, *(one.id for one in members)))
+    observer = ids.derive_added_member_id(
+        (), 0, (*catalog.removed_member_ids, *(one.id for one in members))
+    )
     datadir.identity = replace(identity, member_id=observer)
-    origin = Origin(product, identity.cluster_id, commit, 0, written_s, stale=not is_alone)
-    return replace(origin, parent_id=catalog.parent_id, branch_index=catalog.branch_index)
+    origin = SnapshotOrigin(product, identity.cluster_id, commit, 0, written_s, stale=not is_alone)
+    return replace(
+        origin, parent_cluster_id=catalog.parent_cluster_id, branch_index=catalog.branch_index
+    )
 
 
 class _NoNetwork:
@@ -178,37 +184,44 @@ class _NoNetwork:
         return lambda: None
 
 
-async def _export(datadir: DataDir, origin: Origin, path: str, recipients: Recipients) -> Manifest:
-    workers = ThreadWorkers(asyncio.get_running_loop())
-    world = World(SystemClock(), workers, OsDisk(), _NoNetwork(), SystemRandom())
+async def _export(
+    datadir: DataDir, origin: SnapshotOrigin, path: str, recipients: AgeRecipients
+) -> SnapshotManifest:
+    workers = ThreadWorkerFactory(asyncio.get_running_loop())
+    world = ReplicaSeams(SystemClock(), workers, OsDisk(), _NoNetwork(), SystemRandom())
     settings = ReplicaSettings(
         os.urandom(32),
         (),
-        ids.added_member_id,
-        storage_limits=StorageLimits(reserve_bytes=0),
+        ids.derive_added_member_id,
+        storage_limits=LogStorageLimits(reserve_bytes=0),
         machine_for=lambda record: SqlMachine(record.quota_bytes),
     )
     try:
-        replica = Replica(await assemble(datadir, EtcdMachine(), world, settings))
+        replica = Replica(await assemble_replica(datadir, EtcdStateMachine(), world, settings))
         try:
-            copy = await _replayed(replica, origin.index)
+            copy = await _replay_and_copy(replica, origin.index)
         finally:
             await replica.close()
     finally:
         workers.close()
-        await workers.ended(_THREAD_JOIN_S)
-    origin = replace(origin, index=copy.index, term=copy.term, changes_from=copy.changes_from)
-    return archive.write(path, origin, sources_of(copy), recipients=recipients)
+        await workers.wait_for_threads(_THREAD_JOIN_S)
+    origin = replace(
+        origin,
+        index=copy.index,
+        term=copy.term,
+        open_transaction_index=copy.partial_transaction_index,
+    )
+    return archive.write_snapshot(path, origin, database_sources(copy), recipients=recipients)
 
 
-async def _replayed(replica: Replica, index: int) -> ClusterCopy:
+async def _replay_and_copy(replica: Replica, index: int) -> ClusterCopy:
     """Run the replica until it has applied ``index``; return copies of its databases."""
     try:
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(replica.run())
             await replica.wait_applied(index)
-            async with asyncio.timeout(_OPEN_S):
-                await replica.ready()
+            async with asyncio.timeout(_OPEN_TIMEOUT_S):
+                await replica.wait_ready()
             copy = await replica.copy_all()
             running.cancel()
     except BaseExceptionGroup as group:

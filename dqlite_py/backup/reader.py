@@ -10,9 +10,9 @@ from typing import Final
 
 from dqlite_py.backup import segments
 from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.encryption import Identities
-from dqlite_py.backup.inventory import Snapshot, Timeline
-from dqlite_py.backup.segments import Change, Segment
+from dqlite_py.backup.encryption import AgeIdentities
+from dqlite_py.backup.inventory import ListedSnapshot, Timeline
+from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment
 
 # A bucket's latency would dominate the time for many small segments, so some are read ahead.
 _READ_AHEAD_FILES: Final = 8
@@ -26,35 +26,41 @@ class TimelineReader:
     """
 
     def __init__(
-        self, place: str, timeline: Timeline, identities: Identities, warn: Callable[[str], None]
+        self,
+        location: str,
+        timeline: Timeline,
+        identities: AgeIdentities,
+        warn: Callable[[str], None],
     ) -> None:
-        self.place = place
+        self.location = location
         self.identities = identities
         self.timeline = Timeline(timeline.cluster_id, timeline.snapshots[:], timeline.segments[:])
         self.failures: list[SnapshotRefused] = []
-        self.checked: set[str] = set()  # names of the segments that were read without a failure
+        self.verified_segments: set[str] = (
+            set()
+        )  # names of the segments that were read without a failure
         self._warn = warn
 
-    def discard(self, file: Segment | Snapshot, error: SnapshotRefused) -> None:
+    def discard(self, file: ArchiveSegment | ListedSnapshot, error: SnapshotRefused) -> None:
         """Remove an unusable file from the timeline, and warn about it."""
-        if isinstance(file, Segment):
+        if isinstance(file, ArchiveSegment):
             self.timeline.segments.remove(file)
         else:
             self.timeline.snapshots.remove(file)
         self.failures.append(error)
         self._warn(error.reason)
 
-    def read(self, segment: Segment) -> list[Change] | None:
+    def read_segment(self, segment: ArchiveSegment) -> list[ArchivedEntry] | None:
         """Return the entries of one segment; None if it had to be discarded."""
-        if segment.first > segment.last:
+        if segment.first_index > segment.last_index:
             return []  # its name has all information, and its writer may have replaced it
         try:
-            return segments.read(self.place, segment, self.identities)
+            return segments.read_segment(self.location, segment, self.identities)
         except SnapshotRefused as error:
             self.discard(segment, error)
             return None
 
-    def changes(self, first: int, last: int) -> Generator[Change, None, None]:
+    def read_changes(self, first: int, last: int) -> Generator[ArchivedEntry, None, None]:
         """Yield the entries from ``first`` to ``last``, and end early at a gap."""
         while first <= last and (wanted := _cover(self.timeline.segments, first, last)):
             with closing(self._read_ahead(wanted)) as results:
@@ -64,15 +70,15 @@ class TimelineReader:
                     except SnapshotRefused as error:  # another member may have a copy
                         self.discard(segment, error)
                         break
-                    self.checked.add(segment.name)
-                    yield from changes[first - segment.first : last + 1 - segment.first]
-                    first = segment.last + 1
+                    self.verified_segments.add(segment.name)
+                    yield from changes[first - segment.first_index : last + 1 - segment.first_index]
+                    first = segment.last_index + 1
                     del changes, result  # before the next segment is loaded
 
     def _read_ahead(
-        self, wanted: Sequence[Segment]
-    ) -> Generator[tuple[Segment, Future[list[Change]]], None, None]:
-        pending: deque[tuple[Segment, Future[list[Change]]]] = deque()
+        self, wanted: Sequence[ArchiveSegment]
+    ) -> Generator[tuple[ArchiveSegment, Future[list[ArchivedEntry]]], None, None]:
+        pending: deque[tuple[ArchiveSegment, Future[list[ArchivedEntry]]]] = deque()
         with ThreadPoolExecutor(_READ_AHEAD_FILES) as pool:
             for segment in wanted:
                 while pending and (
@@ -81,25 +87,27 @@ class TimelineReader:
                     > _READ_AHEAD_BYTES
                 ):
                     yield pending.popleft()
-                arguments = self.place, segment, self.identities
-                pending.append((segment, pool.submit(segments.read, *arguments)))
+                arguments = self.location, segment, self.identities
+                pending.append((segment, pool.submit(segments.read_segment, *arguments)))
             while pending:
                 yield pending.popleft()
 
 
-def _cover(available: Sequence[Segment], first: int, last: int) -> list[Segment]:
+def _cover(available: Sequence[ArchiveSegment], first: int, last: int) -> list[ArchiveSegment]:
     """Return as few segments as possible that hold the entries from ``first`` on, up to a gap."""
-    chosen: list[Segment] = []
-    remaining: Iterator[Segment] = iter(available)
+    chosen: list[ArchiveSegment] = []
+    remaining: Iterator[ArchiveSegment] = iter(available)
     candidate = next(remaining, None)
     while first <= last:
         best = None
-        while candidate is not None and candidate.first <= first:
-            if candidate.last >= first and (best is None or candidate.last > best.last):
+        while candidate is not None and candidate.first_index <= first:
+            if candidate.last_index >= first and (
+                best is None or candidate.last_index > best.last_index
+            ):
                 best = candidate
             candidate = next(remaining, None)
         if best is None:
             break
         chosen.append(best)
-        first = best.last + 1
+        first = best.last_index + 1
     return chosen

@@ -9,101 +9,116 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 
-from dqlite_py.backup.archive import Archive, Origin, SnapshotRefused, Source
-from dqlite_py.backup.segments import Change
-from dqlite_py.kv.commands import decode_note
+from dqlite_py.backup.archive import (
+    DatabaseSource,
+    SnapshotFileReader,
+    SnapshotOrigin,
+    SnapshotRefused,
+)
+from dqlite_py.backup.segments import ArchivedEntry
+from dqlite_py.kv.commands import decode_kv_metadata
 from dqlite_py.replica import entries
-from dqlite_py.replica.entries import CreateEntry, DropEntry, FramesEntry, PartEntry, QuotaEntry
+from dqlite_py.replica.entries import (
+    CreateDatabaseEntry,
+    DropDatabaseEntry,
+    FramesEntry,
+    QuotaEntry,
+    TransactionPartEntry,
+)
 from dqlite_py.vfs import frames
 
 
-class Replay:
+class LogReplayer:
     """Applies archived entries to a snapshot's databases in a scratch directory.
 
     All methods block and may raise OSError.
     """
 
-    def __init__(self, base: Archive, scratch: str, tick: Callable[[], None]) -> None:
+    def __init__(self, base: SnapshotFileReader, scratch: str, tick: Callable[[], None]) -> None:
         """Unpack and verify the snapshot. Raises SnapshotRefused if it is damaged."""
         self._scratch = scratch
         self._base = base.manifest.origin
-        self._etcd = base.manifest.databases[0].creation_index
-        self._sources: dict[int, Source] = {}  # by the index of the entry that created each
+        self._etcd_creation_index = base.manifest.databases[0].creation_index
+        self._sources: dict[int, DatabaseSource] = {}  # by the index of the entry that created each
         # The indexes of the parts that each database's unfinished transaction has so far.
-        self._begun: dict[int, list[int]] = {}
-        self._position = self._base.index, self._base.term, self._base.time_s
+        self._open_transactions: dict[int, list[int]] = {}
+        self._position = self._base.index, self._base.term, self._base.unix_time_s
         self._has_reliable_time = self._base.has_reliable_time
         self.revision = base.manifest.revision
         self.next_revision = 0  # set by a caller that stops before an entry: the revision after it
         for number, database in enumerate(base.manifest.databases):
             path = os.path.join(scratch, f"base-{number}.sqlite")
             base.extract(database, path, tick, durable=False)
-            source = Source(database.name, path, database.quota_bytes, database.creation_index)
+            source = DatabaseSource(
+                database.name, path, database.quota_bytes, database.creation_index
+            )
             self._sources[database.creation_index or -number] = source
 
     @property
-    def sources(self) -> list[Source]:
+    def sources(self) -> list[DatabaseSource]:
         """The database files in their current state."""
         return list(self._sources.values())
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> SnapshotOrigin:
         """The position of the current state in the timeline."""
         index, term, time_s = self._position
         if index == self._base.index:
             return replace(self._base, trigger="")
-        first = min((parts[0] for parts in self._begun.values()), default=0)
+        first = min((parts[0] for parts in self._open_transactions.values()), default=0)
         return replace(
             self._base,
             index=index,
             term=term,
-            time_s=time_s,
-            changes_from=first,
+            unix_time_s=time_s,
+            open_transaction_index=first,
             has_reliable_time=self._has_reliable_time,
             stale=False,
             trigger="",
         )
 
-    def revision_after(self, change: Change) -> int:
+    def revision_after(self, change: ArchivedEntry) -> int:
         """Return the etcd revision that the state would have after the change."""
         if (
-            change.number <= self._base.index
-            or entries.database_of(change.data or b"") != self._etcd
+            change.log_index <= self._base.index
+            or entries.database_id_of(change.data or b"") != self._etcd_creation_index
         ):
             return self.revision
         content = entries.decode(change.data or b"")
         assert isinstance(content, FramesEntry), "etcd's transactions are never in parts"
-        return decode_note(content.note).revision if content.note else self.revision
+        return decode_kv_metadata(content.metadata).revision if content.metadata else self.revision
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: ArchivedEntry) -> None:
         """Apply one entry, with the same effect that it had on a member.
 
         The first entry must be the snapshot's ``first_replay_index``. Raises SnapshotRefused if an
         entry does not fit the state, which is then unusable.
         """
-        is_new = change.number > self._base.index
+        is_new = change.log_index > self._base.index
         if is_new and change.term < self._position[1]:
-            raise SnapshotRefused(reason=f"entry {change.number} belongs to another history")
+            raise SnapshotRefused(reason=f"entry {change.log_index} belongs to another history")
         if change.data is not None:
             self.revision = self.revision_after(change)
-            self._apply_content(change.number, entries.decode(change.data), is_new)
+            self._apply_content(change.log_index, entries.decode(change.data), is_new)
         if is_new:
-            self._position = change.number, change.term, change.unix_s or self._position[2]
+            self._position = change.log_index, change.term, change.unix_s or self._position[2]
             self._has_reliable_time = change.unix_s is not None
 
-    def _apply_content(self, index: int, content: entries.Content | None, is_new: bool) -> None:
+    def _apply_content(
+        self, index: int, content: entries.EntryContent | None, is_new: bool
+    ) -> None:
         if content is None:  # the first entry of a new leader voids unfinished transactions
-            self._begun.clear()
-        elif isinstance(content, PartEntry):
+            self._open_transactions.clear()
+        elif isinstance(content, TransactionPartEntry):
             self._apply_part(index, content, is_new)
         elif isinstance(content, FramesEntry):
-            self._begun.pop(content.database, None)
+            self._open_transactions.pop(content.database_id, None)
             if is_new:
                 self._write_pages(content)
         elif is_new:
             self._change_catalog(index, content)
 
-    def _source(self, database: int) -> Source:
+    def _source(self, database: int) -> DatabaseSource:
         if database not in self._sources:
             raise SnapshotRefused(
                 reason=f"the entry after {self._position[0]} changes a database that the snapshot "
@@ -111,27 +126,29 @@ class Replay:
             )
         return self._sources[database]
 
-    def _change_catalog(self, index: int, content: CreateEntry | DropEntry | QuotaEntry) -> None:
-        if isinstance(content, CreateEntry):
+    def _change_catalog(
+        self, index: int, content: CreateDatabaseEntry | DropDatabaseEntry | QuotaEntry
+    ) -> None:
+        if isinstance(content, CreateDatabaseEntry):
             path = os.path.join(self._scratch, f"{index}.sqlite")
             with open(path, "wb") as file:
-                file.write(content.genesis)
-            self._sources[index] = Source(content.name, path, content.quota_bytes, index)
+                file.write(content.first_page)
+            self._sources[index] = DatabaseSource(content.name, path, content.quota_bytes, index)
             return
-        source = self._source(content.database)
-        if isinstance(content, DropEntry):
+        source = self._source(content.database_id)
+        if isinstance(content, DropDatabaseEntry):
             os.unlink(source.path)
-            del self._sources[content.database]
-            self._begun.pop(content.database, None)
+            del self._sources[content.database_id]
+            self._open_transactions.pop(content.database_id, None)
         else:
-            self._sources[content.database] = replace(source, quota_bytes=content.quota_bytes)
+            self._sources[content.database_id] = replace(source, quota_bytes=content.quota_bytes)
 
-    def _apply_part(self, index: int, part: PartEntry, is_new: bool) -> None:
+    def _apply_part(self, index: int, part: TransactionPartEntry, is_new: bool) -> None:
         """Keep each part in a file until the last: a transaction may be larger than memory."""
-        database = part.content.database
+        database = part.content.database_id
         if part.number == 0:
-            self._begun[database] = []
-        earlier = self._begun.get(database, [])
+            self._open_transactions[database] = []
+        earlier = self._open_transactions.get(database, [])
         if len(earlier) != part.number:
             if not is_new:  # it ended before the snapshot, while another one was under way
                 return
@@ -143,7 +160,7 @@ class Replay:
                 file.write(part.content.frames)
             earlier.append(index)
             return
-        del self._begun[database]
+        del self._open_transactions[database]
         takes_effect = bool(part.total) and is_new
         for number in earlier:
             if takes_effect:
@@ -157,8 +174,8 @@ class Replay:
         return os.path.join(self._scratch, f"{index}.part")
 
     def _write_pages(self, content: FramesEntry) -> None:
-        source = self._source(content.database)
-        page_size = frames.page_size_of(content.frames)
+        source = self._source(content.database_id)
+        page_size = frames.encoded_page_size(content.frames)
         with open(source.path, "r+b") as file:
 
             def previous_image(number: int) -> bytes:

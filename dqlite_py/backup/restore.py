@@ -18,37 +18,42 @@ from typing import TYPE_CHECKING, Final
 import apsw
 
 from dqlite_py.auth import tables
-from dqlite_py.backup.archive import Archive, SavedDatabase, SnapshotRefused, nothing
-from dqlite_py.backup.encryption import NO_IDENTITIES, Identities
+from dqlite_py.backup.archive import (
+    SavedDatabase,
+    SnapshotFileReader,
+    SnapshotRefused,
+    ignore_progress,
+)
+from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities
 from dqlite_py.cluster import beginning as beginnings
-from dqlite_py.cluster.beginning import Beginning
+from dqlite_py.cluster.beginning import InitialState
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
-from dqlite_py.journal.sums_file import SumsFile
+from dqlite_py.journal.sums_file import ChecksumFile
 from dqlite_py.kv import compaction, store
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import PRIMARY, DatabaseRecord
+from dqlite_py.replica.catalog import PRIMARY_DATABASE, DatabaseRecord
 from dqlite_py.seams import Disk
-from dqlite_py.vfs.genesis import HEADER_BYTES, page_size_of
-from dqlite_py.vfs.sums import ImageSums
+from dqlite_py.vfs.genesis import DATABASE_HEADER_BYTES, page_size_from_header
+from dqlite_py.vfs.sums import StreamingChecksums
 
 if TYPE_CHECKING:
-    from dqlite_py.backup.targets import Target
+    from dqlite_py.backup.targets import RecoveryTarget
 
 log = logging.getLogger(__name__)
 
-RESTORED: Final = b"restored"  # entry metadata of a restored base: no watcher missed changes
+RESTORED_MARKER: Final = b"restored"  # entry metadata of a restored base: no watcher missed changes
 _CHUNK_BYTES: Final = 1 << 20
 UNFINISHED_SUFFIX: Final = ".restoring"  # of a data directory that is being built
 # The new log starts this far above the old one. Versions of SQL databases are derived from log
 # indexes, so a client that holds an old version must never see it again with other content.
-LEAP: Final = 1 << 32
-BUMP_MAX: Final = 10**12  # revisions can hold twice this, plus one per microsecond
+RESTORE_INDEX_GAP: Final = 1 << 32
+MAX_REVISION_BUMP: Final = 10**12  # revisions can hold twice this, plus one per microsecond
 # More revisions than a cluster writes between two checkpoints, or while a member lags.
-KUBERNETES_BUMP: Final = 10**9
+KUBERNETES_REVISION_BUMP: Final = 10**9
 # kube-apiserver's default prefix, and the key that it writes whatever its prefix is.
 _HAS_KUBERNETES_KEYS: Final = """SELECT 1 FROM revisions
     WHERE key >= CAST('/registry/' AS BLOB) AND key < CAST('/registry0' AS BLOB)
@@ -56,7 +61,7 @@ _HAS_KUBERNETES_KEYS: Final = """SELECT 1 FROM revisions
 
 
 @dataclass(frozen=True, slots=True)
-class Revisions:
+class RevisionBump:
     """The change to etcd's revision during a restore, as in ``etcdutl snapshot restore``.
 
     Watchers of the old cluster may have seen revisions that the snapshot lacks. ``amount`` is added
@@ -68,39 +73,46 @@ class Revisions:
     revision by default.
     """
 
-    bump: int = 0
+    amount: int = 0
     mark_compacted: bool = False
-    seen: int = 0
+    replaced_revision: int = 0
 
     def __post_init__(self) -> None:
-        if bool(self.bump) != self.mark_compacted:
+        if bool(self.amount) != self.mark_compacted:
             raise SnapshotRefused(reason="--bump-revision and --mark-compacted belong together")
-        if not 0 <= self.bump <= BUMP_MAX:
-            raise SnapshotRefused(reason=f"--bump-revision: choose 1 to {BUMP_MAX}")
+        if not 0 <= self.amount <= MAX_REVISION_BUMP:
+            raise SnapshotRefused(reason=f"--bump-revision: choose 1 to {MAX_REVISION_BUMP}")
 
 
-AS_SAVED: Final = Revisions()
+NO_REVISION_BUMP: Final = RevisionBump()
 
 
 @dataclass(frozen=True, slots=True)
-class Backup:
+class RestoreSource:
     """A snapshot file, or a point in a backup directory or bucket."""
 
     path: str
-    target: Target | None = None  # None: the newest state that is not damaged
-    identities: Identities = NO_IDENTITIES
+    target: RecoveryTarget | None = None  # None: the newest state that is not damaged
+    identities: AgeIdentities = NO_IDENTITIES
     warn: Callable[[str], None] = log.warning
 
     @contextmanager
-    def opened(self, scratch: str | None, tick: Callable[[], None] = nothing) -> Iterator[Archive]:
+    def open_snapshot(
+        self, scratch: str | None, tick: Callable[[], None] = ignore_progress
+    ) -> Iterator[SnapshotFileReader]:
         """Yield the state as a snapshot, and warn if it is stale. Blocks; raises SnapshotRefused.
 
         Temporary files go into ``scratch``, or else into the system's directory.
         """
         from dqlite_py.backup import rewind  # imported lazily, because most servers never restore
 
-        with rewind.opened(
-            self.path, self.target or rewind.Target(), self.identities, scratch, tick, self.warn
+        with rewind.open_at_target(
+            self.path,
+            self.target or rewind.RecoveryTarget(),
+            self.identities,
+            scratch,
+            tick,
+            self.warn,
         ) as archive:
             if archive.manifest.origin.stale:
                 self.warn(
@@ -111,168 +123,174 @@ class Backup:
 
 
 @dataclass(frozen=True, slots=True)
-class Staged:
+class StagedDatabases:
     """Unpacked databases that wait in ``directory``. The new log begins at ``start_index``."""
 
-    folder: str
+    directory: str
     saved_index: int  # of the old cluster's log
-    index: int
+    start_index: int
     records: tuple[DatabaseRecord, ...]
     revision: int = 0  # of the keyspace, after any bump
     saved_cluster_id: int = 0  # 0: the snapshot does not name its cluster
 
 
-def stage(
+def stage_backup(
     datadir: DataDir,
     disk: Disk,
-    path: str | Backup,
-    revisions: Revisions = AS_SAVED,
-    tick: Callable[[], None] = nothing,
-) -> Staged:
+    path: str | RestoreSource,
+    revisions: RevisionBump = NO_REVISION_BUMP,
+    tick: Callable[[], None] = ignore_progress,
+) -> StagedDatabases:
     """Unpack and verify the backup at ``path`` in a data directory that has no member yet.
 
     Blocks, and calls ``tick`` for each megabyte. On failure, removes its files and raises
     SnapshotRefused.
     """
-    with _backup(path).opened(datadir.path, tick) as archive:
-        return unpack(datadir, disk, archive, revisions, tick)
+    with _as_source(path).open_snapshot(datadir.path, tick) as archive:
+        return stage_snapshot(datadir, disk, archive, revisions, tick)
 
 
-def _backup(path: str | Backup) -> Backup:
-    return Backup(path) if isinstance(path, str) else path
+def _as_source(path: str | RestoreSource) -> RestoreSource:
+    return RestoreSource(path) if isinstance(path, str) else path
 
 
-def unpack(
+def stage_snapshot(
     datadir: DataDir,
     disk: Disk,
-    archive: Archive,
-    revisions: Revisions,
-    tick: Callable[[], None] = nothing,
+    archive: SnapshotFileReader,
+    revisions: RevisionBump,
+    tick: Callable[[], None] = ignore_progress,
     *,
     after_index: int = 0,
-) -> Staged:
+) -> StagedDatabases:
     """Stage an open snapshot. The new log begins far above its index and ``after_index``."""
-    folder, origin = f"{datadir.path}/{RESTORE_DIRECTORY}", archive.manifest.origin
+    directory, origin = f"{datadir.path}/{RESTORE_DIRECTORY}", archive.manifest.origin
     databases = archive.manifest.databases
-    _require_room(archive, datadir.path, disk)
-    index = max(origin.index, after_index) + len(databases) + LEAP
-    disk.rmtree(folder)
-    disk.mkdir(folder)
+    _require_free_space(archive, datadir.path, disk)
+    index = max(origin.index, after_index) + len(databases) + RESTORE_INDEX_GAP
+    disk.rmtree(directory)
+    disk.mkdir(directory)
     try:
         records = tuple(
-            _unpack(archive, one, folder, index - len(databases) + number, tick)
+            _unpack(archive, one, directory, index - len(databases) + number, tick)
             for number, one in enumerate(databases, 1)
         )
-        revision = _make_new(f"{folder}/{PRIMARY}.sqlite", revisions)
+        revision = _reset_keyspace(f"{directory}/{PRIMARY_DATABASE}.sqlite", revisions)
         for record in records:
-            path = f"{folder}/{record.file_name}"
-            base = BaseIndex(index=index, last_frames=index, note=RESTORED)
-            sums = _page_sums(f"{path}.sqlite", record.page_size, tick)
-            SumsFile(disk, f"{path}.sums").store(base, sums, ())
+            path = f"{directory}/{record.file_name}"
+            base = BaseIndex(index=index, last_write_index=index, entry_metadata=RESTORED_MARKER)
+            sums = _page_checksums(f"{path}.sqlite", record.page_size, tick)
+            ChecksumFile(disk, f"{path}.sums").store(base, sums, ())
             base_index.store(disk, f"{path}.base", base)
-        disk.sync_dir(folder)
+        disk.sync_dir(directory)
     except BaseException:
-        disk.rmtree(folder)
+        disk.rmtree(directory)
         raise
-    return Staged(folder, origin.index, index, records, revision, origin.cluster_id)
+    return StagedDatabases(directory, origin.index, index, records, revision, origin.cluster_id)
 
 
-def _require_room(archive: Archive, folder: str, disk: Disk) -> None:
+def _require_free_space(archive: SnapshotFileReader, directory: str, disk: Disk) -> None:
     needed_bytes = sum(one.size_bytes for one in archive.manifest.databases)
-    if disk.free_bytes(folder) < needed_bytes:
+    if disk.free_bytes(directory) < needed_bytes:
         raise SnapshotRefused(
-            reason=f"{folder} has no room for the {needed_bytes} bytes of {archive.path}"
+            reason=f"{directory} has no room for the {needed_bytes} bytes of {archive.path}"
         )
 
 
 def _unpack(
-    archive: Archive,
+    archive: SnapshotFileReader,
     database: SavedDatabase,
-    folder: str,
+    directory: str,
     creation_index: int,
     tick: Callable[[], None],
 ) -> DatabaseRecord:
     """Extract one database under the file name that a member uses, and return its record."""
     record = DatabaseRecord(database.name, creation_index, 0, database.quota_bytes)
-    path = f"{folder}/{record.file_name}.sqlite"
+    path = f"{directory}/{record.file_name}.sqlite"
     archive.extract(database, path, tick)
     with open(path, "rb") as file:
-        page_size = page_size_of(file.read(HEADER_BYTES))
+        page_size = page_size_from_header(file.read(DATABASE_HEADER_BYTES))
     assert page_size, "it was looked at while it was unpacked"
     return replace(record, page_size=page_size)
 
 
-def _page_sums(path: str, page_size: int, tick: Callable[[], None]) -> array[int]:
+def _page_checksums(path: str, page_size: int, tick: Callable[[], None]) -> array[int]:
     """Return the page checksums of a database file, so that even its first read is verified."""
-    image = ImageSums(page_size)
+    image = StreamingChecksums(page_size)
     with open(path, "rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
             tick()
-            image.add(chunk)
-    return image.sums
+            image.update(chunk)
+    return image.checksums
 
 
-def _make_new(path: str, revisions: Revisions) -> int:
+def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
     """Delete the old cluster's alarms and login tokens, apply the bump; return the revision."""
     try:
         with closing(apsw.Connection(path)) as session, session:
-            store.create(session)
+            store.create_tables(session)
             session.execute("DELETE FROM alarms")
-            session.execute("DELETE FROM meta WHERE name=?", (store.DOWNGRADE_TARGET,))
-            if tables.exist(session):
+            session.execute("DELETE FROM meta WHERE name=?", (store.META_DOWNGRADE_TARGET,))
+            if tables.tables_exist(session):
                 # Otherwise a token that was revoked after the snapshot would be valid again.
                 session.execute("DELETE FROM auth_tokens")
             saved = store.current_revision(session)
-            newest = saved + revisions.bump
-            if revisions.seen and not revisions.bump and store.first(session, _HAS_KUBERNETES_KEYS):
-                newest = max(saved, revisions.seen) + KUBERNETES_BUMP
+            newest = saved + revisions.amount
+            if (
+                revisions.replaced_revision
+                and not revisions.amount
+                and store.fetch_first_row(session, _HAS_KUBERNETES_KEYS)
+            ):
+                newest = max(saved, revisions.replaced_revision) + KUBERNETES_REVISION_BUMP
             if newest > saved:
-                compacted = store.get_meta(session, store.COMPACT_REVISION, store.NEVER_COMPACTED)
-                compaction.schedule(session, newest, compacted, newest)
+                compacted = store.get_meta(
+                    session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED
+                )
+                compaction.set_compact_revision(session, newest, compacted, newest)
     except apsw.Error as error:
         raise SnapshotRefused(reason=f"{path} is no keyspace of etcd's: {error}") from error
     return newest
 
 
-def begin_with(beginning: Beginning, staged: Staged) -> Beginning:
+def with_staged_databases(beginning: InitialState, staged: StagedDatabases) -> InitialState:
     """Return a founding member's initial state, extended by the staged databases."""
     manifest = beginning.manifest
     catalog = replace(
         catalogs.decode(manifest.payload),
         databases=staged.records,
-        parent_id=staged.saved_cluster_id,
+        parent_cluster_id=staged.saved_cluster_id,
         branch_index=staged.saved_index,
     )
-    manifest = replace(manifest, index=staged.index, payload=catalogs.encode(catalog))
+    manifest = replace(manifest, index=staged.start_index, payload=catalogs.encode(catalog))
     return replace(beginning, manifest=manifest)
 
 
-def settle(datadir: DataDir, disk: Disk) -> None:
+def install_staged(datadir: DataDir, disk: Disk) -> None:
     """Move staged databases into place, or delete them if the directory has no member.
 
     Call this after the member's identity is stored, and at each start before its files are opened.
     Raises DiskFailed.
     """
-    folder = f"{datadir.path}/{RESTORE_DIRECTORY}"
+    directory = f"{datadir.path}/{RESTORE_DIRECTORY}"
     try:
-        if not disk.exists(folder):
+        if not disk.exists(directory):
             return
         if datadir.identity is None:
-            disk.rmtree(folder)
+            disk.rmtree(directory)
             return
-        disk.rename(folder, datadir.generation_path(1))  # which is empty
+        disk.rename(directory, datadir.generation_path(1))  # which is empty
         disk.sync_dir(datadir.databases_path)
         disk.sync_dir(datadir.path)
     except OSError as error:
-        raise DiskFailed(path=folder, detail=str(error)) from error
+        raise DiskFailed(path=directory, detail=str(error)) from error
 
 
-def restore(
-    path: str | Backup,
+def restore_data_dir(
+    path: str | RestoreSource,
     data_dir: str,
     disk: Disk,
-    beginning: Beginning,
-    revisions: Revisions = AS_SAVED,
+    beginning: InitialState,
+    revisions: RevisionBump = NO_REVISION_BUMP,
 ) -> None:
     """Create ``data_dir`` for the only member of a new cluster, with the data of a backup.
 
@@ -285,7 +303,7 @@ def restore(
     if os.path.ismount(data_dir):
         raise SnapshotRefused(
             reason=f"{data_dir} is a file system of its own, which can not be put in place whole: "
-            f"start its server with --cluster-init --restore {_backup(path).path}, or "
+            f"start its server with --cluster-init --restore {_as_source(path).path}, or "
             " name a folder in it"
         )
     unfinished = os.path.normpath(data_dir) + UNFINISHED_SUFFIX
@@ -294,9 +312,9 @@ def restore(
     try:
         datadir = DataDir.open(disk, unfinished)
         try:
-            staged = stage(datadir, disk, path, revisions)
-            beginnings.store(datadir, disk, begin_with(beginning, staged))
-            settle(datadir, disk)
+            staged = stage_backup(datadir, disk, path, revisions)
+            beginnings.store_initial_state(datadir, disk, with_staged_databases(beginning, staged))
+            install_staged(datadir, disk)
         finally:
             datadir.close()
         disk.rename(unfinished, data_dir)

@@ -14,8 +14,8 @@ from typing import Final
 from dqlite_py.backup import archive, folder, storage
 from dqlite_py.backup.archive import SnapshotRefused
 from dqlite_py.backup.encryption import KeyRequired
-from dqlite_py.backup.inventory import Inventory, Snapshot, Timeline, end_ms
-from dqlite_py.backup.segments import Segment, to_ms
+from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline, segment_end_ms
+from dqlite_py.backup.segments import ArchiveSegment, to_ms
 from dqlite_py.records import dataclass
 
 SCHEDULE_TRIGGER: Final = "schedule"
@@ -25,95 +25,104 @@ _SAME_ROUND_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class RetentionPolicy:
     """Limits on the number and age of snapshots. A snapshot expires when it exceeds either."""
 
-    count: int
+    max_count: int
     max_age_s: float = 0.0  # 0: no limit
 
 
-def expired(snapshots: Iterable[Snapshot], policy: Policy, now_s: float) -> list[Snapshot]:
+def expired_snapshots(
+    snapshots: Iterable[ListedSnapshot], policy: RetentionPolicy, now_s: float
+) -> list[ListedSnapshot]:
     """Return the snapshots of one series and timeline that the policy does not keep.
 
     Stale snapshots and automatic bases never displace a regular one: each kind is counted
     separately, and they go once enough regular snapshots are newer.
     """
     counts: Counter[str] = Counter()
-    gone, previous = [], None
-    for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.recency(now_s), reverse=True):
+    to_delete, previous = [], None
+    for snapshot in sorted(
+        snapshots, key=lambda snapshot: snapshot.recency_key(now_s), reverse=True
+    ):
         kind = _kind(snapshot)
         if previous is not None and _is_same_round(snapshot, previous):
             continue
         is_only_good = not counts["regular"] and not counts["base"]
-        age_s = now_s - snapshot.origin.time_s if snapshot.origin.has_reliable_time else 0.0
+        age_s = now_s - snapshot.origin.unix_time_s if snapshot.origin.has_reliable_time else 0.0
         is_too_old = 0 < policy.max_age_s < age_s
-        is_surplus = max(counts["regular"], counts[kind]) >= policy.count
+        is_surplus = max(counts["regular"], counts[kind]) >= policy.max_count
         if is_surplus or (is_too_old and not is_only_good):
-            gone.append(snapshot)
+            to_delete.append(snapshot)
         else:
             counts[kind] += 1
             previous = snapshot
-    return gone
+    return to_delete
 
 
-def _kind(snapshot: Snapshot) -> str:
+def _kind(snapshot: ListedSnapshot) -> str:
     if snapshot.origin.stale:
         return "stale"
     return "base" if snapshot.origin.trigger == BASE_TRIGGER else "regular"
 
 
-def _is_same_round(snapshot: Snapshot, kept: Snapshot) -> bool:
+def _is_same_round(snapshot: ListedSnapshot, kept: ListedSnapshot) -> bool:
     return (
         _kind(snapshot) == _kind(kept) == "regular"
         and snapshot.file.series != kept.file.series
-        and abs(snapshot.origin.time_s - kept.origin.time_s) < _SAME_ROUND_S
+        and abs(snapshot.origin.unix_time_s - kept.origin.unix_time_s) < _SAME_ROUND_S
     )
 
 
-def unneeded(timeline: Timeline, bases: Sequence[Snapshot]) -> list[Segment]:
+def obsolete_segments(timeline: Timeline, bases: Sequence[ListedSnapshot]) -> list[ArchiveSegment]:
     """Return the segments that precede all of ``bases``; none if there is no base."""
     if not bases:
         return []
-    first = min(base.origin.first_change for base in bases)
-    oldest_ms = min(to_ms(base.origin.time_s) for base in bases)
+    first = min(base.origin.first_replay_index for base in bases)
+    oldest_ms = min(to_ms(base.origin.unix_time_s) for base in bases)
     # A segment that ends right at a snapshot may cover the idle time after it.
     return [
         segment
         for segment in timeline.segments
-        if segment.last < first - 1 or (segment.last < first and end_ms(segment) <= oldest_ms)
+        if segment.last_index < first - 1
+        or (segment.last_index < first and segment_end_ms(segment) <= oldest_ms)
     ]
 
 
-def prune_own(
-    inventory: Inventory,
+def prune_automatic_backups(
+    inventory: BackupInventory,
     cluster_id: int,
     members: Collection[str],
-    policy: Policy,
+    policy: RetentionPolicy,
     now_s: float,
-    deleted: Callable[[str], None],
+    on_deleted: Callable[[str], None],
 ) -> None:
     """Delete the expired backups that a cluster's servers saved automatically. Blocks.
 
     ``on_deleted`` is called with each path. Raises SnapshotRefused.
     """
     timeline = inventory.timeline(cluster_id)
-    series = {folder.series_of(folder.SCHEDULED, member) for member in members}
+    series = {folder.series_prefix(folder.SCHEDULED_PREFIX, member) for member in members}
     own = [s for s in timeline.snapshots if s.origin.trigger or s.file.series in series]
-    gone = expired(own, policy, now_s)
+    to_delete = expired_snapshots(own, policy, now_s)
     # A snapshot that was saved by hand keeps its changes only until the schedule has moved on.
-    has_moved_on = any(_kind(snapshot) == "regular" for snapshot in gone)
-    bases = [s for s in (own if has_moved_on else timeline.snapshots) if s not in gone]
-    _delete_snapshots(gone, deleted)
-    if timeline.segments and (reason := _why_changes_stay(inventory)):
+    has_moved_on = any(_kind(snapshot) == "regular" for snapshot in to_delete)
+    bases = [s for s in (own if has_moved_on else timeline.snapshots) if s not in to_delete]
+    _delete_snapshots(to_delete, on_deleted)
+    if timeline.segments and (reason := _reason_to_keep_segments(inventory)):
         raise SnapshotRefused(reason=reason)
-    if gone:  # a new base alone expires nothing: the base of older changes may be kept elsewhere
-        _delete_segments(inventory.place, unneeded(timeline, bases), deleted)
+    if (
+        to_delete
+    ):  # a new base alone expires nothing: the base of older changes may be kept elsewhere
+        _delete_segments(inventory.location, obsolete_segments(timeline, bases), on_deleted)
 
 
-def _why_changes_stay(inventory: Inventory) -> str:
+def _reason_to_keep_segments(inventory: BackupInventory) -> str:
     """Return why no segment may be deleted; empty unless a backup's manifest is unreadable."""
     for file, error in inventory.unreadable:
-        is_automatic = file.series.startswith((f"{folder.SCHEDULED}-", f"{folder.BASE}-"))
+        is_automatic = file.series.startswith(
+            (f"{folder.SCHEDULED_PREFIX}-", f"{folder.BASE_PREFIX}-")
+        )
         if is_automatic or isinstance(error, KeyRequired):
             return (
                 "archived changes are kept, because it is unknown which of them a snapshot needs: "
@@ -122,12 +131,12 @@ def _why_changes_stay(inventory: Inventory) -> str:
     return ""
 
 
-def prune_all(
-    inventory: Inventory,
+def prune_destination(
+    inventory: BackupInventory,
     prefix: str,
-    policy: Policy,
+    policy: RetentionPolicy,
     now_s: float,
-    deleted: Callable[[str], None],
+    on_deleted: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> None:
     """Delete the expired snapshots of each series and timeline, and the changes before the rest.
@@ -140,26 +149,26 @@ def prune_all(
             raise error
         warn(f"{error.reason}; it is not deleted")
     for timeline in inventory.timelines.values():
-        if inventory.is_forked(timeline.cluster_id) or timeline.late_snapshot():
+        if inventory.is_forked(timeline.cluster_id) or timeline.out_of_order_snapshot():
             warn(
                 f"timeline {timeline.cluster_id:x} is not pruned, because the times of its backups "
                 "contradict their order. Choose the ones to remove with `snapshot delete`"
             )
             continue
-        gone: list[Snapshot] = []
+        to_delete: list[ListedSnapshot] = []
         for series in _series(s for s in timeline.snapshots if s.file.series.startswith(prefix)):
-            remaining = [snapshot for snapshot in series if snapshot not in gone]
-            gone += _expired_if_newest_is_good(remaining, policy, now_s, warn)
-        _delete_snapshots(gone, deleted)
-        bases = [snapshot for snapshot in timeline.snapshots if snapshot not in gone]
-        old = unneeded(timeline, bases)
-        if old and (reason := _why_changes_stay(inventory)):
+            remaining = [snapshot for snapshot in series if snapshot not in to_delete]
+            to_delete += _expired_if_newest_is_good(remaining, policy, now_s, warn)
+        _delete_snapshots(to_delete, on_deleted)
+        bases = [snapshot for snapshot in timeline.snapshots if snapshot not in to_delete]
+        old = obsolete_segments(timeline, bases)
+        if old and (reason := _reason_to_keep_segments(inventory)):
             warn(reason)
         else:
-            _delete_segments(inventory.place, old, deleted)
+            _delete_segments(inventory.location, old, on_deleted)
 
 
-def _series(snapshots: Iterable[Snapshot]) -> list[list[Snapshot]]:
+def _series(snapshots: Iterable[ListedSnapshot]) -> list[list[ListedSnapshot]]:
     """Group snapshots by name and member. Automatic bases belong to every group."""
     groups, bases = defaultdict(list), []
     for snapshot in snapshots:
@@ -171,28 +180,32 @@ def _series(snapshots: Iterable[Snapshot]) -> list[list[Snapshot]]:
 
 
 def _expired_if_newest_is_good(
-    series: list[Snapshot], policy: Policy, now_s: float, warn: Callable[[str], None]
-) -> list[Snapshot]:
-    while gone := expired(series, policy, now_s):
-        kept = (snapshot for snapshot in series if snapshot not in gone)
-        newest = max(kept, key=lambda s: (not s.origin.stale, s.origin.index, s.origin.time_s))
+    series: list[ListedSnapshot], policy: RetentionPolicy, now_s: float, warn: Callable[[str], None]
+) -> list[ListedSnapshot]:
+    while to_delete := expired_snapshots(series, policy, now_s):
+        kept = (snapshot for snapshot in series if snapshot not in to_delete)
+        newest = max(kept, key=lambda s: (not s.origin.stale, s.origin.index, s.origin.unix_time_s))
         try:
-            archive.verify_stored(newest.file.path, archive.nothing)
-            return gone
+            archive.verify_stored_snapshot(newest.file.path, archive.ignore_progress)
+            return to_delete
         except SnapshotRefused as error:
             warn(f"{error.reason}; it is neither counted nor deleted")
             series.remove(newest)
     return []
 
 
-def _delete_snapshots(gone: Iterable[Snapshot], deleted: Callable[[str], None]) -> None:
-    for snapshot in gone:
-        archive.delete(snapshot.file.path)
-        deleted(snapshot.file.path)
+def _delete_snapshots(
+    to_delete: Iterable[ListedSnapshot], on_deleted: Callable[[str], None]
+) -> None:
+    for snapshot in to_delete:
+        archive.delete_snapshot(snapshot.file.path)
+        on_deleted(snapshot.file.path)
 
 
-def _delete_segments(place: str, gone: Iterable[Segment], deleted: Callable[[str], None]) -> None:
-    for segment in gone:  # the oldest first, so that an interruption leaves no gap
-        path = os.path.join(place, segment.name)
+def _delete_segments(
+    location: str, to_delete: Iterable[ArchiveSegment], on_deleted: Callable[[str], None]
+) -> None:
+    for segment in to_delete:  # the oldest first, so that an interruption leaves no gap
+        path = os.path.join(location, segment.name)
         storage.unlink(path)
-        deleted(path)
+        on_deleted(path)

@@ -8,42 +8,60 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 
 from dqlite_py.backup import archive, encryption, s3, scratch, storage
-from dqlite_py.backup.archive import Archive, Manifest, SnapshotRefused
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotManifest, SnapshotRefused
 from dqlite_py.backup.encryption import (
     NO_IDENTITIES,
     NO_RECIPIENTS,
-    Identities,
+    AgeIdentities,
+    AgeRecipients,
     KeyRequired,
-    Recipients,
 )
-from dqlite_py.backup.inventory import Inventory, Lister, Snapshot, Timeline, format_time
+from dqlite_py.backup.inventory import (
+    BackupInventory,
+    BackupLister,
+    ListedSnapshot,
+    Timeline,
+    format_time,
+)
 from dqlite_py.backup.reader import TimelineReader
-from dqlite_py.backup.replay import Replay
+from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.segments import to_ms
-from dqlite_py.backup.targets import Target, choose_timeline, index_at, parse_time, unreachable_time
+from dqlite_py.backup.targets import (
+    RecoveryTarget,
+    choose_timeline,
+    index_at_time,
+    parse_time,
+    unrecoverable_time_error,
+)
 
-__all__ = ["Target", "opened", "parse_time", "replayed", "snapshot_at"]
+__all__ = [
+    "RecoveryTarget",
+    "open_at_target",
+    "parse_time",
+    "replay_from_snapshot",
+    "write_snapshot_at",
+]
 
 
-def snapshot_at(
-    place: str,
-    target: Target,
+def write_snapshot_at(
+    location: str,
+    target: RecoveryTarget,
     path: str,
     *,
     warn: Callable[[str], None],
-    identities: Identities = NO_IDENTITIES,
-    recipients: Recipients = NO_RECIPIENTS,
-    tick: Callable[[], None] = archive.nothing,
+    identities: AgeIdentities = NO_IDENTITIES,
+    recipients: AgeRecipients = NO_RECIPIENTS,
+    tick: Callable[[], None] = archive.ignore_progress,
     accepts_older: bool = False,
-) -> Manifest:
+) -> SnapshotManifest:
     """Write a snapshot of exactly the target's state to ``path``. Blocks.
 
     With ``accepts_older``, a target without time and revision means the newest state that is not
     damaged. ``warn`` is called for each skipped file. Raises SnapshotRefused, which names the
     nearest recoverable points; nothing has been written then.
     """
-    inventory = Lister(place, identities).list()
-    reader = TimelineReader(place, choose_timeline(inventory, target), identities, warn)
+    inventory = BackupLister(location, identities).list()
+    reader = TimelineReader(location, choose_timeline(inventory, target), identities, warn)
     is_lenient = accepts_older and target.unix_s is None and target.revision is None
     for unreadable in inventory.unreadable:
         warn(unreadable.error.reason)
@@ -51,8 +69,8 @@ def snapshot_at(
         _require_known_end(inventory, reader.timeline, target, is_lenient)
         last = reader.timeline.last_index
     else:
-        last = index_at(reader, target.unix_s, warn)
-    parent = "" if s3.is_in_bucket(path) else os.path.dirname(path) or "."
+        last = index_at_time(reader, target.unix_s, warn)
+    parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
     try:
         with _best_state(reader, target, last, is_lenient, parent, tick) as state:
             origin = state.origin
@@ -60,32 +78,34 @@ def snapshot_at(
                 _require_only_damage(reader.failures)
                 warn(
                     f"the newest changes are not recoverable. The result is the state of "
-                    f"{format_time(to_ms(origin.time_s))}, at entry {origin.index} of {last}"
+                    f"{format_time(to_ms(origin.unix_time_s))}, at entry {origin.index} of {last}"
                 )
             if target.unix_s is not None and origin.index == last:
-                origin = replace(origin, stale=False, time_s=target.unix_s, has_reliable_time=True)
-            return archive.write(path, origin, state.sources, tick, recipients)
+                origin = replace(
+                    origin, stale=False, unix_time_s=target.unix_s, has_reliable_time=True
+                )
+            return archive.write_snapshot(path, origin, state.sources, tick, recipients)
     except OSError as error:
         raise SnapshotRefused(reason=f"{path} cannot be written: {error.strerror}") from error
 
 
 def _require_known_end(
-    inventory: Inventory, timeline: Timeline, target: Target, is_lenient: bool
+    inventory: BackupInventory, timeline: Timeline, target: RecoveryTarget, is_lenient: bool
 ) -> None:
     """Refuse if the highest index of a timeline may not be its cluster's newest state."""
     if inventory.is_forked(timeline.cluster_id):
         raise SnapshotRefused(
-            reason=f"{inventory.place} has an abandoned history of timeline "
+            reason=f"{inventory.location} has an abandoned history of timeline "
             f"{timeline.cluster_id:x}, because a data directory was replaced by an older copy. "
             "Name a time or a snapshot file"
         )
-    if (snapshot := timeline.late_snapshot()) is not None:
+    if (snapshot := timeline.out_of_order_snapshot()) is not None:
         raise SnapshotRefused(
             reason=f"{snapshot.file.path} is the latest backup by its time, but older ones have "
             "more changes: a clock was wrong, or a data directory was replaced by an older copy. "
             "Name a time or a snapshot file"
         )
-    if target.timeline is None and not timeline.lineage[0]:
+    if target.timeline is None and not timeline.parent_and_branch_index[0]:
         # This may be an empty cluster, founded after the disk of the real one was lost.
         _require_only_damage([error for _, error in inventory.unreadable])
     end_s = timeline.lifetime().until_ms // 1000
@@ -93,47 +113,47 @@ def _require_known_end(
     if newer and target.revision is None:
         _require_only_damage(newer)
         if not is_lenient:
-            raise unreachable_time(inventory.place, [timeline], None, newer[0].reason)
+            raise unrecoverable_time_error(inventory.location, [timeline], None, newer[0].reason)
 
 
 @contextmanager
-def opened(
+def open_at_target(
     path: str,
-    target: Target,
-    identities: Identities,
+    target: RecoveryTarget,
+    identities: AgeIdentities,
     scratch_parent: str | None,
     tick: Callable[[], None],
     warn: Callable[[str], None],
-) -> Iterator[Archive]:
+) -> Iterator[SnapshotFileReader]:
     """Open a snapshot file, or the state that a backup directory or bucket has for the target.
 
     Without a time or revision, that is the newest state that is not damaged. Temporary files go
     into ``scratch_parent``, or else the system's directory. Blocks; raises SnapshotRefused.
     """
     if not _is_destination(path):
-        if target != Target():
+        if target != RecoveryTarget():
             raise SnapshotRefused(
                 reason=f"{path} is not a backup directory: a time, a revision or a timeline "
                 "requires the directory or bucket that has the archived changes"
             )
-        with Archive(path, identities) as snapshot:
+        with SnapshotFileReader(path, identities) as snapshot:
             yield snapshot
         return
-    with scratch.folder(scratch_parent or "") as directory:
-        built = os.path.join(directory, f"recovered{archive.SUFFIX}")
-        snapshot_at(
+    with scratch.temporary_directory(scratch_parent or "") as directory:
+        built = os.path.join(directory, f"recovered{archive.SNAPSHOT_SUFFIX}")
+        write_snapshot_at(
             path, target, built, warn=warn, identities=identities, tick=tick, accepts_older=True
         )
-        with Archive(built) as snapshot:
+        with SnapshotFileReader(built) as snapshot:
             yield snapshot
 
 
 def _is_destination(path: str) -> bool:
-    if not s3.is_in_bucket(path):
+    if not s3.is_s3_url(path):
         return os.path.isdir(path)
-    if path.endswith((archive.SUFFIX, encryption.SUFFIX)):
+    if path.endswith((archive.SNAPSHOT_SUFFIX, encryption.ENCRYPTED_SUFFIX)):
         return False
-    return path.endswith("/") or not s3.split(path)[1] or not storage.exists(path)
+    return path.endswith("/") or not s3.split_url(path)[1] or not storage.exists(path)
 
 
 def _require_only_damage(failures: list[SnapshotRefused]) -> None:
@@ -146,20 +166,20 @@ def _require_only_damage(failures: list[SnapshotRefused]) -> None:
 @contextmanager
 def _best_state(
     reader: TimelineReader,
-    target: Target,
+    target: RecoveryTarget,
     last: int,
     is_lenient: bool,
     parent: str,
     tick: Callable[[], None],
-) -> Iterator[Replay]:
+) -> Iterator[LogReplayer]:
     """Yield the target's state, built on the newest snapshot that is usable."""
     for base in reversed(reader.timeline.snapshots[:]):
         if base.origin.index > last or base.summary.revision > (target.revision or 1 << 63):
             continue
         if not is_lenient and target.revision is None and not _reaches(reader, base, last):
             continue
-        with scratch.folder(parent) as directory:
-            state = replayed(reader, base, last, target.revision, directory, tick)
+        with scratch.temporary_directory(parent) as directory:
+            state = replay_from_snapshot(reader, base, last, target.revision, directory, tick)
             if state is None:
                 continue
             _require_target(reader, state, target, last, is_lenient)
@@ -170,33 +190,35 @@ def _best_state(
     raise _unreachable(reader, target)
 
 
-def _reaches(reader: TimelineReader, base: Snapshot, last: int) -> bool:
-    chains = reader.timeline.chains()
-    return base.origin.index == last or any(c.continues(base) and c.last >= last for c in chains)
+def _reaches(reader: TimelineReader, base: ListedSnapshot, last: int) -> bool:
+    chains = reader.timeline.segment_chains()
+    return base.origin.index == last or any(
+        c.can_replay_on(base) and c.last_index >= last for c in chains
+    )
 
 
-def replayed(
+def replay_from_snapshot(
     reader: TimelineReader,
-    base: Snapshot,
+    base: ListedSnapshot,
     last: int,
     revision: int | None,
     directory: str,
     tick: Callable[[], None],
-) -> Replay | None:
+) -> LogReplayer | None:
     """Unpack a snapshot and replay up to entry ``last``, ``revision`` or a gap, whichever is first.
 
     Returns None, having discarded the snapshot, if it is damaged or the entries do not fit it.
     """
     try:
-        with Archive(base.file.path, reader.identities) as snapshot:
-            state = Replay(snapshot, directory, tick)
+        with SnapshotFileReader(base.file.path, reader.identities) as snapshot:
+            state = LogReplayer(snapshot, directory, tick)
     except SnapshotRefused as error:
         tick()  # raises if the cause was a cancellation
         reader.discard(base, error)
         return None
     if base.origin.index >= last:
         return state
-    with closing(reader.changes(base.origin.first_change, last)) as changes:
+    with closing(reader.read_changes(base.origin.first_replay_index, last)) as changes:
         for change in changes:
             tick()
             if revision is not None and (following := state.revision_after(change)) > revision:
@@ -212,7 +234,7 @@ def replayed(
 
 
 def _require_target(
-    reader: TimelineReader, state: Replay, target: Target, last: int, is_lenient: bool
+    reader: TimelineReader, state: LogReplayer, target: RecoveryTarget, last: int, is_lenient: bool
 ) -> None:
     if is_lenient or state.revision == target.revision:
         return
@@ -227,7 +249,7 @@ def _require_target(
         raise _unreachable(reader, target)
 
 
-def _unreachable(reader: TimelineReader, target: Target) -> SnapshotRefused:
+def _unreachable(reader: TimelineReader, target: RecoveryTarget) -> SnapshotRefused:
     for failure in reader.failures:
         if isinstance(failure, KeyRequired):
             return failure
@@ -237,7 +259,7 @@ def _unreachable(reader: TimelineReader, target: Target) -> SnapshotRefused:
         else "it has no snapshot from before that moment from which the changes continue "
         "without a gap"
     )
-    return unreachable_time(reader.place, [reader.timeline], target.unix_s, why)
+    return unrecoverable_time_error(reader.location, [reader.timeline], target.unix_s, why)
 
 
 def _unreachable_revision(
@@ -249,6 +271,6 @@ def _unreachable_revision(
     named = " and ".join(f"revision {number}" for number in nearest) or "none"
     return SnapshotRefused(
         reason=f"cannot recover revision {revision} of timeline {reader.timeline.cluster_id:x} "
-        f"from {reader.place}: {why}. Nearest recoverable: {named}. `dqlite-py snapshot list` "
+        f"from {reader.location}: {why}. Nearest recoverable: {named}. `dqlite-py snapshot list` "
         "shows any other timelines"
     )

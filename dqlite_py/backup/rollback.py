@@ -23,17 +23,17 @@ from typing import Final
 import apsw
 
 from dqlite_py.backup import restore
-from dqlite_py.backup.archive import Archive, SnapshotRefused, reading
-from dqlite_py.backup.restore import Revisions, Staged
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused, open_immutable
+from dqlite_py.backup.restore import RevisionBump, StagedDatabases
 from dqlite_py.cluster import beginning as beginnings
 from dqlite_py.cluster import reset as resets
-from dqlite_py.cluster.beginning import Beginning
+from dqlite_py.cluster.beginning import InitialState
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal.datadir import (
+    CLUSTER_ORIGIN_FILE,
     DATABASES_DIRECTORY,
     IDENTITY_FILE,
     MANIFEST_FILE,
-    ORIGIN_FILE,
     RAFT_DIRECTORY,
     RESET_FILE,
     RESET_FLAG_FILE,
@@ -45,23 +45,25 @@ from dqlite_py.journal.datadir import (
 from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv import store
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import PRIMARY
+from dqlite_py.replica.catalog import PRIMARY_DATABASE
 from dqlite_py.seams import Disk, replace_file
 
 _DIRECTORIES: Final = (RAFT_DIRECTORY, DATABASES_DIRECTORY)
-_REPLACED_FILES: Final = (MANIFEST_FILE, ORIGIN_FILE, RESET_FILE, RESET_FLAG_FILE)
+_REPLACED_FILES: Final = (MANIFEST_FILE, CLUSTER_ORIGIN_FILE, RESET_FILE, RESET_FLAG_FILE)
 # With these, the old log and databases form a complete data directory.
 _COPIED_FILES: Final = (IDENTITY_FILE, TOKEN_FILE, *_REPLACED_FILES)
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class RollbackRecord:
     """A committed rollback. It is stored until the member is next started."""
 
     cluster_id: int  # of the new cluster
-    aside: str  # the name of a subdirectory of the data directory
-    request: str  # identifies the restored state, so that a repeated command is recognized
-    report: Sequence[str]  # printed for the operator
+    old_data_directory: str  # the name of a subdirectory of the data directory
+    request_fingerprint: (
+        str  # identifies the restored state, so that a repeated command is recognized
+    )
+    report_lines: Sequence[str]  # printed for the operator
     is_done: bool = False
 
 
@@ -71,19 +73,23 @@ def work_path(datadir: DataDir) -> str:
 
 
 @contextmanager
-def workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
+def rollback_workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
     """Create the work directory of a rollback, and call ``finish_rollback`` on every exit."""
     try:
         with _disk_errors(work_path(datadir)):
             disk.mkdir(work_path(datadir))
         yield work_path(datadir)
     finally:
-        finish(datadir, disk)
+        finish_rollback(datadir, disk)
 
 
-def prepare(
-    datadir: DataDir, disk: Disk, archive: Archive, beginning: Beginning, revisions: Revisions
-) -> Staged:
+def prepare_rollback(
+    datadir: DataDir,
+    disk: Disk,
+    archive: SnapshotFileReader,
+    beginning: InitialState,
+    revisions: RevisionBump,
+) -> StagedDatabases:
     """Build the new member beside the old one, whose log and databases may be damaged. Blocks.
 
     Raises SnapshotRefused, CorruptFile and DiskFailed; the old member is unchanged in any case.
@@ -97,54 +103,57 @@ def prepare(
             )
     old = resets.load_manifest(datadir, disk)
     revisions = replace(
-        revisions, seen=_revision_in(datadir.database_path(old.generation, PRIMARY))
+        revisions,
+        replaced_revision=_revision_in(datadir.database_path(old.generation, PRIMARY_DATABASE)),
     )
     with closing(DataDir.open(disk, f"{work_path(datadir)}/new")) as new, _disk_errors(new.path):
-        staged = restore.unpack(new, disk, archive, revisions, after_index=old.index)
-        beginnings.store(new, disk, restore.begin_with(beginning, staged))
-        restore.settle(new, disk)
-        resets.record_lineage(new, resets.former_clusters(datadir) | {datadir.identity.cluster_id})
+        staged = restore.stage_snapshot(new, disk, archive, revisions, after_index=old.index)
+        beginnings.store_initial_state(new, disk, restore.with_staged_databases(beginning, staged))
+        restore.install_staged(new, disk)
+        resets.record_former_clusters(
+            new, resets.former_cluster_ids(datadir) | {datadir.identity.cluster_id}
+        )
         kept = f"{work_path(datadir)}/old"
         disk.mkdir(kept)
         for name in _COPIED_FILES:
-            if datadir.has_document(name):
+            if datadir.has_state_file(name):
                 replace_file(disk, f"{kept}/{name}", disk.read(f"{datadir.path}/{name}"))
     return staged
 
 
-def commit(datadir: DataDir, record: Record) -> None:
+def commit_rollback(datadir: DataDir, record: RollbackRecord) -> None:
     """Durably commit to the member that ``prepare_rollback`` built. Raises DiskFailed."""
     _store(datadir, record)
 
 
-def finish(datadir: DataDir, disk: Disk) -> Record | None:
+def finish_rollback(datadir: DataDir, disk: Disk) -> RollbackRecord | None:
     """Complete a committed rollback, or discard an uncommitted one; return the record, if any.
 
     Call it before anything else reads the directory. Blocks; raises DiskFailed and CorruptFile.
     """
     if datadir.identity is None:
         return None
-    record, work = load(datadir), work_path(datadir)
+    record, work = load_record(datadir), work_path(datadir)
     with _disk_errors(work):
         if record is not None and not record.is_done:
             # As in a reset, the identity comes first: an older program that finds half of the
             # exchange then has a cluster id that no other member shares.
             datadir.store_identity(replace(datadir.identity, cluster_id=record.cluster_id))
-            _exchange(disk, datadir.path, work, record.aside)
+            _exchange(disk, datadir.path, work, record.old_data_directory)
             record = replace(record, is_done=True)
             _store(datadir, record)
         disk.rmtree(work)
     return record
 
 
-def load(datadir: DataDir) -> Record | None:
+def load_record(datadir: DataDir) -> RollbackRecord | None:
     """Return the rollback that was committed since the last start, if any. Raises CorruptFile."""
-    fields = datadir.load_document(ROLLBACK_FILE)
+    fields = datadir.load_state_file(ROLLBACK_FILE)
     if fields is None:
         return None
     try:
         cluster_id = int(fields["cluster_id"], 16)
-        return Record(
+        return RollbackRecord(
             cluster_id, fields["aside"], fields["request"], fields["report"], fields["done"]
         )
     except (ValueError, KeyError, TypeError) as error:
@@ -152,20 +161,20 @@ def load(datadir: DataDir) -> Record | None:
         raise CorruptFile(path=path, detail="its content is wrong") from error
 
 
-def forget(datadir: DataDir) -> None:
+def delete_record(datadir: DataDir) -> None:
     """Delete the record of a finished rollback, because the member is about to take writes."""
-    datadir.remove_document(ROLLBACK_FILE)
+    datadir.remove_state_file(ROLLBACK_FILE)
 
 
-def _store(datadir: DataDir, record: Record) -> None:
+def _store(datadir: DataDir, record: RollbackRecord) -> None:
     fields = {
         "cluster_id": f"{record.cluster_id:x}",
-        "aside": record.aside,
-        "request": record.request,
-        "report": list(record.report),
+        "aside": record.old_data_directory,
+        "request": record.request_fingerprint,
+        "report": list(record.report_lines),
         "done": record.is_done,
     }
-    datadir.store_document(ROLLBACK_FILE, fields)
+    datadir.store_state_file(ROLLBACK_FILE, fields)
 
 
 def _exchange(disk: Disk, data_dir: str, work: str, aside: str) -> None:
@@ -196,7 +205,7 @@ def _revision_in(path: str) -> int:
     A missing or damaged file is a common reason for a rollback; its revision counts as 1.
     """
     try:
-        with reading(path) as session:
+        with open_immutable(path) as session:
             return store.current_revision(session)
     except apsw.Error:
         return store.FIRST_REVISION

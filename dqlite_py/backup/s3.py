@@ -20,7 +20,7 @@ from hashlib import md5
 from typing import Any, Final
 
 SCHEME: Final = "s3://"
-MISSING_LIBRARY: Final = (
+MISSING_BOTO3_MESSAGE: Final = (
     "S3 support needs the package boto3: install the extra s3 (`pip install '.[s3]'` in the "
     "source directory), or run install.sh again with the bucket in --snapshot-dir"
 )
@@ -51,19 +51,19 @@ _REQUIRED_FIELDS: Final = {
 }
 
 
-def is_in_bucket(path: str) -> bool:
+def is_s3_url(path: str) -> bool:
     """Return whether ``path`` is an S3 URL."""
     return path.startswith(SCHEME)
 
 
-def split(path: str) -> tuple[str, str]:
+def split_url(path: str) -> tuple[str, str]:
     """Return the bucket and the key of an S3 URL."""
     bucket, _, key = path.removeprefix(SCHEME).partition("/")
     return bucket, key.strip("/")
 
 
 @contextmanager
-def uploading(path: str) -> Iterator[Callable[[bytes], None]]:
+def open_upload(path: str) -> Iterator[Callable[[bytes], None]]:
     """Yield a function that appends to an object, which appears atomically when the block ends.
 
     If the block raises, the object is left as it was and the uploaded parts are discarded.
@@ -82,12 +82,12 @@ def uploading(path: str) -> Iterator[Callable[[bytes], None]]:
 
 def download(path: str, **conditions: str) -> bytes:
     """Return an object with one GET. ``conditions`` are further parameters of GetObject."""
-    bucket, key = split(path)
+    bucket, key = split_url(path)
     attempts_left = _DOWNLOAD_ATTEMPTS
     while True:
         body = _request("get_object", Bucket=bucket, Key=key, **conditions)["Body"]
         try:
-            with _translated():
+            with _translate_errors():
                 return bytes(body.read())
         except OSError:
             attempts_left -= 1
@@ -97,51 +97,51 @@ def download(path: str, **conditions: str) -> bytes:
             body.close()
 
 
-def opened(path: str) -> io.BufferedReader:
+def open_object(path: str) -> io.BufferedReader:
     """Return an object as a seekable file that downloads only the ranges that are read."""
     return io.BufferedReader(_RangeReader(path))
 
 
-def listed(folder: str) -> list[tuple[str, int]]:
+def list_objects(directory: str) -> list[tuple[str, int]]:
     """Return the name and size of each object directly below ``folder``."""
-    entries = _entries("list_objects_v2", "Contents", folder)
-    with _translated():
+    entries = _entries("list_objects_v2", "Contents", directory)
+    with _translate_errors():
         return [(name, entry["Size"]) for name, entry in entries]
 
 
 def delete(path: str) -> None:
     """Delete an object. A missing object is not an error."""
-    bucket, key = split(path)
+    bucket, key = split_url(path)
     _request("delete_object", Bucket=bucket, Key=key)
 
 
 def start_upload(path: str) -> str:
     """Start a multipart upload and return its id."""
-    bucket, key = split(path)
+    bucket, key = split_url(path)
     return str(_request("create_multipart_upload", Bucket=bucket, Key=key)["UploadId"])
 
 
-def unfinished_uploads(folder: str) -> list[tuple[str, str]]:
+def unfinished_uploads(directory: str) -> list[tuple[str, str]]:
     """Return the object name and id of each multipart upload directly below ``folder``."""
-    uploads = _entries("list_multipart_uploads", "Uploads", folder)
-    with _translated():
+    uploads = _entries("list_multipart_uploads", "Uploads", directory)
+    with _translate_errors():
         return [(name, upload["UploadId"]) for name, upload in uploads]
 
 
 def abort_upload(path: str, upload_id: str) -> None:
     """Discard a multipart upload. One that has already ended is not an error."""
-    bucket, key = split(path)
+    bucket, key = split_url(path)
     try:
         _request("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload_id)
     except FileNotFoundError:
         return
 
 
-def _entries(operation: str, field: str, folder: str) -> list[tuple[str, Any]]:
+def _entries(operation: str, field: str, directory: str) -> list[tuple[str, Any]]:
     """Return the entries of a paginated listing, each with its name relative to ``folder``."""
-    bucket, key = split(folder)
+    bucket, key = split_url(directory)
     prefix = f"{key}/" if key else ""
-    with _translated():
+    with _translate_errors():
         paginator = _CLIENT.get().get_paginator(operation)
         named = [
             (entry["Key"].removeprefix(prefix), entry)
@@ -211,7 +211,7 @@ def _new_client() -> Any:
 
 
 def _request(operation: str, **parameters: Any) -> Any:
-    with _translated():
+    with _translate_errors():
         response = getattr(_CLIENT.get(), operation)(**parameters)
     # A web server that responds 200 to everything must not pass for a successful upload.
     if operation in _REQUIRED_FIELDS and _REQUIRED_FIELDS[operation] not in response:
@@ -220,14 +220,14 @@ def _request(operation: str, **parameters: Any) -> Any:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     """Convert the library's exceptions to OSError. The library is imported on first use."""
     try:
         from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
         from botocore.parsers import ResponseParserError
         from urllib3.exceptions import HTTPError
     except ImportError:
-        raise OSError(errno.ENOTSUP, MISSING_LIBRARY) from None
+        raise OSError(errno.ENOTSUP, MISSING_BOTO3_MESSAGE) from None
     try:
         yield
     except ClientError as error:
@@ -284,7 +284,7 @@ class _Upload:
             self._send_buffer("put_object")
             return
         self._send_part()
-        bucket, key = split(self._path)
+        bucket, key = split_url(self._path)
         parts = {"UploadId": self._upload_id, "MultipartUpload": {"Parts": self._parts}}
         _request("complete_multipart_upload", Bucket=bucket, Key=key, **parts)
 
@@ -300,7 +300,7 @@ class _Upload:
         self._parts.append({"PartNumber": number, "ETag": response["ETag"]})
 
     def _send_buffer(self, operation: str, **parameters: Any) -> Any:
-        bucket, key = split(self._path)
+        bucket, key = split_url(self._path)
         body, self._buffer = self._buffer, bytearray()
         checksum = b64encode(md5(body, usedforsecurity=False).digest()).decode()
         return _request(
@@ -312,7 +312,7 @@ class _RangeReader(io.RawIOBase):
     """One version of an object, read through a window that grows while reads are sequential."""
 
     def __init__(self, path: str) -> None:
-        bucket, key = split(path)
+        bucket, key = split_url(path)
         head = _request("head_object", Bucket=bucket, Key=key)
         self._path = path
         self._size_bytes = int(head["ContentLength"])

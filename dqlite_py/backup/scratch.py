@@ -20,20 +20,20 @@ _SUFFIX: Final = ".dqlite-py-unfinished"
 
 
 @contextmanager
-def folder(beside: str = "", size_bytes: int = 0) -> Iterator[str]:
+def temporary_directory(parent: str = "", size_bytes: int = 0) -> Iterator[str]:
     """Yield the path of an empty directory in ``parent``, by default in ``TMPDIR``.
 
     Raises SnapshotRefused if the default location has less than ``size_bytes`` free, or OSError.
     """
     temporary = tempfile.gettempdir()
-    _sweep(beside or temporary)
-    if not beside and shutil.disk_usage(temporary).free < size_bytes:
+    _remove_abandoned(parent or temporary)
+    if not parent and shutil.disk_usage(temporary).free < size_bytes:
         raise SnapshotRefused(
             reason=f"{temporary} has no room for temporary files of {(size_bytes >> 20) + 1} MiB: "
             "make some, or name another folder by the variable TMPDIR"
         )
-    beside = beside or temporary
-    made = tempfile.mkdtemp(prefix=".", dir=beside)
+    parent = parent or temporary
+    made = tempfile.mkdtemp(prefix=".", dir=parent)
     path = made + _SUFFIX
     with _locked(made):
         os.rename(made, path)  # the suffix exposes it to cleanup, so lock it first
@@ -54,11 +54,11 @@ def _locked(path: str) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _sweep(beside: str) -> None:
+def _remove_abandoned(parent: str) -> None:
     """Remove the directories that killed processes left, as far as permissions allow."""
     with suppress(OSError):
-        for name in os.listdir(beside):
+        for name in os.listdir(parent):
             if name.endswith(_SUFFIX):
-                left = os.path.join(beside, name)
+                left = os.path.join(parent, name)
                 with suppress(OSError), _locked(left):
                     shutil.rmtree(left)

@@ -31,9 +31,9 @@ import msgpack
 
 from dqlite_py.backup import encryption, storage
 from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.encryption import Identities, Recipients
+from dqlite_py.backup.encryption import AgeIdentities, AgeRecipients
 
-FORMAT: Final = 2
+SEGMENT_FORMAT: Final = 2
 _DIGEST_BYTES: Final = 32
 _NAME: Final = re.compile(
     r"(?P<node>[^+]+?)"
@@ -43,16 +43,16 @@ _NAME: Final = re.compile(
 )
 
 
-class Change(NamedTuple):
+class ArchivedEntry(NamedTuple):
     """One archived log entry."""
 
-    number: int
+    log_index: int
     term: int
     unix_s: float | None  # None: it was committed at some time before the covered period
     data: bytes | None  # None: a membership change, which affects no database
 
 
-class Period(NamedTuple):
+class TimePeriod(NamedTuple):
     """A closed interval of Unix time in milliseconds."""
 
     from_ms: int
@@ -63,30 +63,30 @@ class Period(NamedTuple):
         return self.from_ms <= to_ms(unix_s) <= self.until_ms
 
 
-class Segment(NamedTuple):
+class ArchiveSegment(NamedTuple):
     """A segment file, as its name describes it. If empty, ``first_index == last_index + 1``."""
 
-    first: int
-    last: int
+    first_index: int
+    last_index: int
     name: str
-    node: str
+    member_name: str
     cluster_id: int
     last_term: int
-    period: Period | None
-    unix_s: int
+    period: TimePeriod | None
+    written_unix_s: int
     size_bytes: int
     has_commit_times: bool  # false in format 1
     last_crc: int = 0
 
 
-class Batch(NamedTuple):
+class SegmentBatch(NamedTuple):
     """The content of a segment that has not been written yet."""
 
-    first: int
-    last: int
+    first_index: int
+    last_index: int
     last_term: int
-    period: Period | None
-    changes: Sequence[Change]
+    period: TimePeriod | None
+    changes: Sequence[ArchivedEntry]
     last_crc: int = 0
 
 
@@ -95,7 +95,7 @@ def to_ms(unix_s: float) -> int:
     return round(unix_s * 1000)
 
 
-def parse_name(name: str, size_bytes: int = 0) -> Segment | None:
+def parse_name(name: str, size_bytes: int = 0) -> ArchiveSegment | None:
     """Return the segment that has this file name, or None for any other file."""
     match = _NAME.fullmatch(name)
     if match is None:
@@ -103,68 +103,80 @@ def parse_name(name: str, size_bytes: int = 0) -> Segment | None:
     first, last, from_ms = int(match["first"]), int(match["last"]), int(match["from"] or 0)
     if first > last + 1:
         return None
-    period = Period(from_ms, from_ms + int(match["span"])) if from_ms else None
+    period = TimePeriod(from_ms, from_ms + int(match["span"])) if from_ms else None
     source = unquote(match["node"]), int(match["cluster"], 16), int(match["term"] or 0)
     has_commit_times, crc = match["term"] is not None, int(match["crc"] or "0", 16)
-    return Segment(
+    return ArchiveSegment(
         first, last, name, *source, period, int(match["time"]), size_bytes, has_commit_times, crc
     )
 
 
-def write(
-    place: str, node: str, cluster_id: int, batch: Batch, now_s: float, recipients: Recipients
-) -> Segment:
+def write_segment(
+    location: str,
+    node: str,
+    cluster_id: int,
+    batch: SegmentBatch,
+    now_s: float,
+    recipients: AgeRecipients,
+) -> ArchiveSegment:
     """Store a segment atomically and durably. Blocks; raises SnapshotRefused."""
     from_ms, until_ms = batch.period or (0, 0)
     name = (
         f"{quote(node, safe='')}-{batch.last_term}+{batch.last_crc:08x}"
         f"+{from_ms}+{until_ms - from_ms}"
-        f"-{cluster_id:x}-{batch.first}-{batch.last}-{int(now_s) + 1}.changes"
+        f"-{cluster_id:x}-{batch.first_index}-{batch.last_index}-{int(now_s) + 1}.changes"
     )
-    header = [cluster_id, batch.first, batch.last, from_ms, until_ms]
-    body = msgpack.packb([FORMAT, header, batch.changes])
+    header = [cluster_id, batch.first_index, batch.last_index, from_ms, until_ms]
+    body = msgpack.packb([SEGMENT_FORMAT, header, batch.changes])
     chunks = [body, sha256(body).digest()]
     if recipients:
-        name += encryption.SUFFIX
+        name += encryption.ENCRYPTED_SUFFIX
         chunks = [encryption.encrypt_bytes(b"".join(chunks), recipients)]
-    storage.make(place)
-    storage.store_bytes(os.path.join(place, name), chunks)
+    storage.create_destination(location)
+    storage.store_bytes(os.path.join(location, name), chunks)
     segment = parse_name(name, sum(map(len, chunks)))
     assert segment is not None, name
     return segment
 
 
-def read(place: str, segment: Segment, identities: Identities) -> list[Change]:
+def read_segment(
+    location: str, segment: ArchiveSegment, identities: AgeIdentities
+) -> list[ArchivedEntry]:
     """Return the entries of a segment, after checking them against its digest and its name.
 
     Blocks. Raises SnapshotRefused, or its subclass KeyRequired if no identity decrypts the file.
     """
-    path = os.path.join(place, segment.name)
+    path = os.path.join(location, segment.name)
     data = storage.read_bytes(path)
-    if segment.name.endswith(encryption.SUFFIX):
+    if segment.name.endswith(encryption.ENCRYPTED_SUFFIX):
         data = encryption.decrypt_bytes(data, identities, path)
     body = memoryview(data)[:-_DIGEST_BYTES]
     if sha256(body).digest() != data[-_DIGEST_BYTES:]:
         raise SnapshotRefused(reason=f"{path} is damaged: its SHA-256 does not match")
     try:
         version, header, rows = msgpack.unpackb(body)
-        if version > FORMAT:
+        if version > SEGMENT_FORMAT:
             raise SnapshotRefused(
-                reason=f"{path} has format {version}, but this version reads up to {FORMAT}"
+                reason=f"{path} has format {version}, but this version reads up to {SEGMENT_FORMAT}"
             )
-        changes = [Change(*row) for row in rows]
+        changes = [ArchivedEntry(*row) for row in rows]
     except (ValueError, TypeError) as error:
         raise SnapshotRefused(reason=f"{path} is not an archive of changes") from error
-    indexes = [change.number for change in changes]
-    is_complete = len(indexes) == segment.last + 1 - segment.first and all(
-        index == expected for expected, index in enumerate(indexes, segment.first)
+    indexes = [change.log_index for change in changes]
+    is_complete = len(indexes) == segment.last_index + 1 - segment.first_index and all(
+        index == expected for expected, index in enumerate(indexes, segment.first_index)
     )
     if header != _header_of(segment) or not is_complete:
         raise SnapshotRefused(reason=f"{path} was renamed: its content does not match its name")
     return changes
 
 
-def _header_of(segment: Segment) -> Any:
+def _header_of(segment: ArchiveSegment) -> Any:
     if not segment.has_commit_times:
         return segment.cluster_id
-    return [segment.cluster_id, segment.first, segment.last, *(segment.period or (0, 0))]
+    return [
+        segment.cluster_id,
+        segment.first_index,
+        segment.last_index,
+        *(segment.period or (0, 0)),
+    ]

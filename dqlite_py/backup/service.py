@@ -6,18 +6,18 @@ import asyncio
 import logging
 from typing import Final
 
-from dqlite_py.backup.archiver import Archiver
-from dqlite_py.backup.destination import Destination
+from dqlite_py.backup.archiver import LogArchiver
+from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
-from dqlite_py.backup.sampler import Sampler
-from dqlite_py.backup.saving import Saver
-from dqlite_py.backup.schedule import Scheduler
+from dqlite_py.backup.sampler import CommitSampler
+from dqlite_py.backup.saving import SnapshotSaver
+from dqlite_py.backup.schedule import SnapshotScheduler
 from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock
 
-DEFAULT_SUFFIX: Final = "-snapshots"  # of the directory beside the data directory
+DEFAULT_DIRECTORY_SUFFIX: Final = "-snapshots"  # of the directory beside the data directory
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ class BackupService:
     def __init__(
         self,
         replica: Replica,
-        saver: Saver,
+        saver: SnapshotSaver,
         config: SnapshotConfig,
         member: MemberConfig,
         clock: Clock,
@@ -36,34 +36,34 @@ class BackupService:
     ) -> None:
         """Add the destinations to ``health``. Raises SnapshotRefused for invalid recipients."""
         self._replica = replica
-        self._sampler = Sampler(replica, health)
-        self._schedulers: list[Scheduler] = []
-        self._archivers: list[Archiver] = []
+        self._sampler = CommitSampler(replica, health)
+        self._schedulers: list[SnapshotScheduler] = []
+        self._archivers: list[LogArchiver] = []
         self._archiving: dict[asyncio.Task[None], str] = {}
         self._stopping = asyncio.Event()
-        self._places = [config.folder or member.data_dir + DEFAULT_SUFFIX]
+        self._places = [config.directory or member.data_dir + DEFAULT_DIRECTORY_SUFFIX]
         self._places += [config.mirror] if config.mirror else []
         recipients = parse_recipients(config.recipients)
-        for place in self._places:
-            record = DestinationHealth(place, archive_every_s=config.record_every_s)
+        for location in self._places:
+            record = DestinationHealth(location, archive_interval_s=config.archive_interval_s)
             health.destinations.append(record)
-            destination = Destination(place, member.name, recipients, record)
-            self._schedulers.append(Scheduler(destination, replica, saver, config, clock))
-            if config.record_every_s:
+            destination = BackupDestination(location, member.name, recipients, record)
+            self._schedulers.append(SnapshotScheduler(destination, replica, saver, config, clock))
+            if config.archive_interval_s:
                 record.archived_unix_s = clock.wall_s()
-                archiver = Archiver(destination, replica, self._sampler, clock, self._retain_log)
+                archiver = LogArchiver(destination, replica, self._sampler, clock, self._retain_log)
                 self._archivers.append(archiver)
         if self._archivers:
             self._retain_log()
 
     async def run(self) -> None:
         """Run until cancelled. Raises only errors that must end the server."""
-        await self._replica.ready()
+        await self._replica.wait_ready()
         async with asyncio.TaskGroup() as tasks:
             for scheduler in self._schedulers:
                 tasks.create_task(scheduler.run())
-            for archiver, place in zip(self._archivers, self._places, strict=False):
-                self._archiving[tasks.create_task(archiver.run(self._stopping))] = place
+            for archiver, location in zip(self._archivers, self._places, strict=False):
+                self._archiving[tasks.create_task(archiver.run(self._stopping))] = location
             if self._archivers:
                 tasks.create_task(self._sampler.run())
 

@@ -13,18 +13,18 @@ from typing import Final
 _GRACE_S: Final = 2.0
 
 
-class Standby:
+class ArchiverStandby:
     """Decides whether this member archives to a destination or stands by. Times are monotonic."""
 
     def __init__(self, node: str, every_s: float) -> None:
         self._node = node
-        self._patience_s = 1.25 * every_s + _GRACE_S
+        self._takeover_delay_s = 1.25 * every_s + _GRACE_S
         self._progress: Mapping[str, object] = {}
-        self._owed_index = 0  # the other member's next segment must reach it
-        self._satisfied_s = 0.0
+        self._expected_index = 0  # the other member's next segment must reach it
+        self._last_progress_s = 0.0
         self.is_active = True
 
-    def observe(
+    def update_role(
         self, progress: Mapping[str, object], position: int | None, applied: int, now_s: float
     ) -> bool:
         """Update ``is_active`` from a listing, and return whether another member made progress.
@@ -40,9 +40,9 @@ class Standby:
         self._progress = progress
         if self.is_active and position is not None:
             writers = [node for node in writers if node < self._node]
-        is_satisfied = bool(writers) and (position is None or position >= self._owed_index)
+        is_satisfied = bool(writers) and (position is None or position >= self._expected_index)
         if is_satisfied:
-            self.is_active, self._owed_index, self._satisfied_s = False, applied, now_s
-        elif not self.is_active and now_s - self._satisfied_s >= self._patience_s:
+            self.is_active, self._expected_index, self._last_progress_s = False, applied, now_s
+        elif not self.is_active and now_s - self._last_progress_s >= self._takeover_delay_s:
             self.is_active = True
         return is_satisfied

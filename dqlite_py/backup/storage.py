@@ -27,7 +27,7 @@ from dqlite_py.system.disk import UNSUPPORTED_ERRNOS, atomic_write
 UNFINISHED_SUFFIX: Final = ".part"  # of a file that is being written
 SIDECAR_SUFFIX: Final = ".json"  # of the description beside an encrypted snapshot
 FILE_MODE: Final = 0o600  # backups contain all data, including password hashes
-CHECK_TIMEOUT_S: Final = 10.0
+PROBE_TIMEOUT_S: Final = 10.0
 _SIDECAR_ENDING: Final = ".age" + SIDECAR_SUFFIX
 _LOCK_SUFFIX: Final = ".lock" + UNFINISHED_SUFFIX
 _UNFINISHED: Final = re.compile(r"(?P<final>.+?)(\.lock|\.tmp-[0-9a-f]{16})?\.part", re.DOTALL)
@@ -39,7 +39,7 @@ _PACE_BYTES: Final = 2 << 20
 _URL: Final = re.compile(r"\s*(?P<scheme>[A-Za-z][A-Za-z0-9+.-]*):/|\s*[sS]3:")
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
 
-Write = Callable[[bytes], object]
+WriteFunction = Callable[[bytes], object]
 
 
 class SnapshotRefused(StartRefused):
@@ -62,34 +62,34 @@ def is_io_failure(error: SnapshotRefused) -> bool:
 
 
 # --- destinations ---------------------------------------------------------------------------------
-def require_supported(place: str) -> None:
+def require_supported_location(location: str) -> None:
     """Reject a location that is neither a path nor a well-formed s3:// URL. Performs no I/O."""
-    if s3.is_in_bucket(place):
-        if not _BUCKET.fullmatch(s3.split(place)[0]) or "?" in place:
+    if s3.is_s3_url(location):
+        if not _BUCKET.fullmatch(s3.split_url(location)[0]) or "?" in location:
             raise SnapshotRefused(
-                reason=f"{_without_secrets(place)} is not a valid S3 location: write "
+                reason=f"{_without_secrets(location)} is not a valid S3 location: write "
                 "s3://BUCKET/PREFIX, and set the endpoint and credentials in AWS_ENDPOINT_URL_S3, "
                 "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
-    elif _URL.match(place):
+    elif _URL.match(location):
         raise SnapshotRefused(
-            reason=f"{_without_secrets(place)} is not a supported backup location: use a local "
+            reason=f"{_without_secrets(location)} is not a supported backup location: use a local "
             "path, a mounted share, or s3://BUCKET/PREFIX (set AWS_ENDPOINT_URL_S3 for an "
             "S3-compatible service)"
         )
 
 
-def require_usable(place: str) -> None:
+def require_usable_location(location: str) -> None:
     """Check ``require_supported``, and also reject a bucket if boto3 is not installed."""
-    require_supported(place)
-    if s3.is_in_bucket(place) and find_spec("boto3") is None:
-        raise SnapshotRefused(reason=f"cannot use {place}: {s3.MISSING_LIBRARY}")
+    require_supported_location(location)
+    if s3.is_s3_url(location) and find_spec("boto3") is None:
+        raise SnapshotRefused(reason=f"cannot use {location}: {s3.MISSING_BOTO3_MESSAGE}")
 
 
-def is_same_place(first: str, second: str) -> bool:
+def is_same_location(first: str, second: str) -> bool:
     """Return whether two destinations are spelled alike after normalization. Performs no I/O."""
-    if s3.is_in_bucket(first) and s3.is_in_bucket(second):
-        return s3.split(first) == s3.split(second)
+    if s3.is_s3_url(first) and s3.is_s3_url(second):
+        return s3.split_url(first) == s3.split_url(second)
     return os.path.abspath(first) == os.path.abspath(second)
 
 
@@ -98,22 +98,22 @@ def _without_secrets(url: str) -> str:
     return re.sub(r"\?.*", "?...", re.sub(r"(?<=:/)(/?).*@", r"\1...@", url))
 
 
-def make(place: str) -> None:
+def create_destination(location: str) -> None:
     """Create a destination directory, private to its owner, unless it exists or is a bucket."""
-    require_supported(place)
-    if not s3.is_in_bucket(place):
-        with _using_directory(place, "created"):
-            os.makedirs(place, mode=0o700, exist_ok=True)
+    require_supported_location(location)
+    if not s3.is_s3_url(location):
+        with _using_directory(location, "created"):
+            os.makedirs(location, mode=0o700, exist_ok=True)
 
 
-def files_in(place: str) -> list[tuple[str, int]]:
+def list_files(location: str) -> list[tuple[str, int]]:
     """Return the name and size of each file in a destination. A missing directory is empty."""
-    require_supported(place)
-    with _using_directory(place, "read"):
-        if s3.is_in_bucket(place):
-            return s3.listed(place)
+    require_supported_location(location)
+    with _using_directory(location, "read"):
+        if s3.is_s3_url(location):
+            return s3.list_objects(location)
         files = []
-        with suppress(FileNotFoundError), os.scandir(place) as entries:
+        with suppress(FileNotFoundError), os.scandir(location) as entries:
             for entry in entries:
                 with suppress(FileNotFoundError):  # renamed or deleted since it was listed
                     # Unlike the entry's method, isfile is false for a link that leads nowhere.
@@ -122,7 +122,7 @@ def files_in(place: str) -> list[tuple[str, int]]:
         return files
 
 
-def remove_unfinished(place: str, is_own: Callable[[str], bool]) -> list[str]:
+def remove_unfinished(location: str, is_own: Callable[[str], bool]) -> list[str]:
     """Remove what interrupted writers left in a destination; return the affected final names.
 
     Leftovers are temporary files, multipart uploads, and sidecars without a snapshot. ``is_own``
@@ -130,20 +130,22 @@ def remove_unfinished(place: str, is_own: Callable[[str], bool]) -> list[str]:
     files whose writer is still running are skipped. A bucket has no locks, so ``is_own`` must not
     accept a name that is being uploaded.
     """
-    names = {name for name, _ in files_in(place)}
+    names = {name for name, _ in list_files(location)}
     leftovers = [
         (name, final)
         for name in sorted(names)
         if (final := _final_name(name, names)) and is_own(final.removesuffix(SIDECAR_SUFFIX))
     ]
-    with _using_directory(place, "cleaned up"):
-        if not s3.is_in_bucket(place):
-            return sorted({final for name, final in leftovers if _remove_idle(place, name, final)})
+    with _using_directory(location, "cleaned up"):
+        if not s3.is_s3_url(location):
+            return sorted(
+                {final for name, final in leftovers if _remove_idle(location, name, final)}
+            )
         for name, _ in leftovers:
-            unlink(os.path.join(place, name))
-        uploads = [upload for upload in s3.unfinished_uploads(place) if is_own(upload[0])]
+            unlink(os.path.join(location, name))
+        uploads = [upload for upload in s3.unfinished_uploads(location) if is_own(upload[0])]
         for name, upload_id in uploads:
-            s3.abort_upload(os.path.join(place, name), upload_id)
+            s3.abort_upload(os.path.join(location, name), upload_id)
     return sorted({final for _, final in leftovers} | {name for name, _ in uploads})
 
 
@@ -167,18 +169,18 @@ def _remove_idle(directory: str, name: str, final: str) -> bool:
     return False
 
 
-def check(place: str, timeout_s: float = CHECK_TIMEOUT_S) -> None:
+def probe_destination(location: str, timeout_s: float = PROBE_TIMEOUT_S) -> None:
     """Write, read, list and delete a probe file, and refuse a destination where that fails.
 
     A missing directory is refused, not created. The call returns within ``timeout_s`` even if a
     mount hangs: the probe runs in a daemon thread, which then finishes on its own.
     """
-    require_usable(place)
+    require_usable_location(location)
     outcome: Future[None] = Future()
 
     def run() -> None:
         try:
-            _probe(place)
+            _probe(location)
         except Exception as error:
             outcome.set_exception(error)
         else:
@@ -189,61 +191,65 @@ def check(place: str, timeout_s: float = CHECK_TIMEOUT_S) -> None:
         outcome.result(timeout_s)
     except TimeoutError:
         raise SnapshotRefused(
-            reason=f"{place} did not respond within {timeout_s:g} s: check the network and the "
+            reason=f"{location} did not respond within {timeout_s:g} s: check the network and the "
             "endpoint or mount"
         ) from None
 
 
-def _probe(place: str) -> None:
+def _probe(location: str) -> None:
     name = _PROBE_PREFIX + os.urandom(8).hex()
-    path, content = os.path.join(place, name), name.encode()
-    if not s3.is_in_bucket(place) and not os.path.lexists(place):
-        raise FileMissing(reason=f"{place} does not exist")
+    path, content = os.path.join(location, name), name.encode()
+    if not s3.is_s3_url(location) and not os.path.lexists(location):
+        raise FileMissing(reason=f"{location} does not exist")
     try:
         store_bytes(path, [content])
         try:
-            is_intact = read_bytes(path) == content and (name, len(content)) in files_in(place)
+            is_intact = read_bytes(path) == content and (name, len(content)) in list_files(location)
         finally:
             unlink(path)
-        if s3.is_in_bucket(place):
-            with _using_directory(place, "used for multipart uploads"):
+        if s3.is_s3_url(location):
+            with _using_directory(location, "used for multipart uploads"):
                 s3.abort_upload(path, s3.start_upload(path))
-                s3.unfinished_uploads(place)
+                s3.unfinished_uploads(location)
     except SnapshotRefused as error:
         # Mask the random name, so that the same fault always gives the same text.
         raise SnapshotRefused(reason=error.reason.replace(name, _PROBE_PREFIX + "*")) from error
     if not is_intact:
-        raise SnapshotRefused(reason=f"{place} did not return a file that was just written to it")
+        raise SnapshotRefused(
+            reason=f"{location} did not return a file that was just written to it"
+        )
 
 
 @contextmanager
-def _using_directory(place: str, action: str) -> Iterator[None]:
+def _using_directory(location: str, action: str) -> Iterator[None]:
     try:
         yield
     except (FileExistsError, NotADirectoryError) as error:
-        raise SnapshotRefused(reason=f"{place} is a file, or below one: name a folder") from error
+        raise SnapshotRefused(
+            reason=f"{location} is a file, or below one: name a folder"
+        ) from error
     except OSError as error:
-        raise SnapshotRefused(reason=f"{place} can not be {action}: {error.strerror}") from error
+        raise SnapshotRefused(reason=f"{location} can not be {action}: {error.strerror}") from error
 
 
 # --- reading and deleting -------------------------------------------------------------------------
-def opened(path: str) -> IO[bytes]:
+def open_file(path: str) -> IO[bytes]:
     """Open a seekable file. Its methods raise OSError; see ``translate_read_errors``."""
-    require_supported(path)
-    with reading(path):
-        return s3.opened(path) if s3.is_in_bucket(path) else open(path, "rb")
+    require_supported_location(path)
+    with translate_read_errors(path):
+        return s3.open_object(path) if s3.is_s3_url(path) else open(path, "rb")
 
 
-def size_of(path: str) -> int:
+def file_size(path: str) -> int:
     """Return the size of a file in bytes. Raises FileMissing if it does not exist."""
-    with opened(path) as file:
+    with open_file(path) as file:
         return file.seek(0, os.SEEK_END)
 
 
 def exists(path: str) -> bool:
     """Return whether a file exists. An unreachable destination raises SnapshotRefused."""
     try:
-        size_of(path)
+        file_size(path)
     except FileMissing:
         return False
     return True
@@ -251,16 +257,16 @@ def exists(path: str) -> bool:
 
 def read_bytes(path: str) -> bytes:
     """Return the content of a file; from a bucket, with one request."""
-    require_supported(path)
-    with reading(path):
-        if s3.is_in_bucket(path):
+    require_supported_location(path)
+    with translate_read_errors(path):
+        if s3.is_s3_url(path):
             return s3.download(path)
         with open(path, "rb") as file:
             return file.read()
 
 
 @contextmanager
-def reading(path: str) -> Iterator[None]:
+def translate_read_errors(path: str) -> Iterator[None]:
     """Convert an OSError from reading ``path`` to SnapshotRefused or FileMissing."""
     try:
         yield
@@ -271,9 +277,9 @@ def reading(path: str) -> Iterator[None]:
 
 def unlink(path: str) -> None:
     """Delete a file. A missing file is not an error."""
-    require_supported(path)
+    require_supported_location(path)
     try:
-        (s3.delete if s3.is_in_bucket(path) else os.unlink)(path)
+        (s3.delete if s3.is_s3_url(path) else os.unlink)(path)
     except FileNotFoundError:
         return
     except OSError as error:
@@ -282,32 +288,34 @@ def unlink(path: str) -> None:
 
 # --- writing --------------------------------------------------------------------------------------
 def store_bytes(
-    path: str, pieces: Iterable[bytes], verify: Callable[[str], None] = lambda _: None
+    path: str, chunks: Iterable[bytes], verify: Callable[[str], None] = lambda _: None
 ) -> None:
     """Write ``chunks`` to ``path`` atomically and durably; see ``open_atomic_writer``."""
-    with writing(path, verify) as write:
-        for piece in pieces:
-            write(piece)
+    with open_atomic_writer(path, verify) as write:
+        for chunk in chunks:
+            write(chunk)
 
 
 @contextmanager
-def writing(path: str, verify: Callable[[str], None] = lambda _: None) -> Iterator[Write]:
+def open_atomic_writer(
+    path: str, verify: Callable[[str], None] = lambda _: None
+) -> Iterator[WriteFunction]:
     """Yield a function that appends to a new file, which replaces ``path`` when the block ends.
 
     The file is then complete and durable. If the block raises, ``path`` is left as it was.
     ``verify`` receives the path of the temporary file before the rename. It is not called for a
     bucket, where the service verifies a checksum of each request.
     """
-    require_supported(path)
+    require_supported_location(path)
     try:
-        with s3.uploading(path) if s3.is_in_bucket(path) else _replacing(path, verify) as write:
+        with s3.open_upload(path) if s3.is_s3_url(path) else _replacing(path, verify) as write:
             yield write
     except OSError as error:
         raise SnapshotRefused(reason=f"{path} can not be written: {error.strerror}") from error
 
 
 @contextmanager
-def _replacing(path: str, verify: Callable[[str], None]) -> Iterator[Write]:
+def _replacing(path: str, verify: Callable[[str], None]) -> Iterator[WriteFunction]:
     with _locked(path) as is_exclusive:
         # The lock holder reuses one name, so that files of killed processes do not pile up.
         unique = "" if is_exclusive else f".tmp-{os.urandom(8).hex()}"
@@ -316,7 +324,7 @@ def _replacing(path: str, verify: Callable[[str], None]) -> Iterator[Write]:
             yield _paced(file)
 
 
-def create(path: str) -> IO[bytes]:
+def create_private_file(path: str) -> IO[bytes]:
     """Create a local file that only its owner can read. Raises OSError, also if it exists."""
     return open(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, FILE_MODE), "wb")
 
@@ -351,16 +359,16 @@ def _locked(path: str) -> Iterator[bool]:
                     os.unlink(lock_path)
 
 
-def write_paced(file: IO[bytes], pieces: Iterable[bytes]) -> None:
+def write_with_periodic_sync(file: IO[bytes], chunks: Iterable[bytes]) -> None:
     """Write ``chunks`` durably, syncing often so as not to stall other writers. Raises OSError."""
     write = _paced(file)
-    for piece in pieces:
-        write(piece)
+    for chunk in chunks:
+        write(chunk)
     file.flush()
     os.fsync(file.fileno())
 
 
-def _paced(file: IO[bytes]) -> Write:
+def _paced(file: IO[bytes]) -> WriteFunction:
     unsynced_bytes = 0
 
     def write(data: bytes) -> None:

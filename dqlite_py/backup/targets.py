@@ -7,15 +7,15 @@ from datetime import datetime
 from typing import NamedTuple
 
 from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.coverage import PRECISION_S
-from dqlite_py.backup.inventory import Inventory, Timeline, Window, format_time
+from dqlite_py.backup.coverage import COMMIT_TIME_PRECISION_S
+from dqlite_py.backup.inventory import BackupInventory, RecoveryWindow, Timeline, format_time
 from dqlite_py.backup.reader import TimelineReader
-from dqlite_py.backup.segments import Change, Segment, to_ms
+from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment, to_ms
 from dqlite_py.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RecoveryTarget:
     """The point to recover: the earlier of a time and a revision, or the end if neither is set."""
 
     unix_s: float | None = None
@@ -44,18 +44,18 @@ def parse_time(text: str) -> float:
 
 
 # --- the timeline ---------------------------------------------------------------------------------
-def choose_timeline(inventory: Inventory, target: Target) -> Timeline:
+def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timeline:
     """Return the timeline that the target means. Raises SnapshotRefused rather than guess."""
     timelines = sorted(inventory.timelines.values(), key=lambda one: one.lifetime().until_ms)
-    place = inventory.place
+    location = inventory.location
     if not any(timeline.snapshots for timeline in timelines):
         if inventory.unreadable:
             raise inventory.unreadable[0].error
-        raise SnapshotRefused(reason=f"no snapshots in {place}: check the name of the directory")
+        raise SnapshotRefused(reason=f"no snapshots in {location}: check the name of the directory")
     if target.timeline is not None:
         if target.timeline not in inventory.timelines:
             raise SnapshotRefused(
-                reason=f"{place} has no timeline {target.timeline:x}. It has {_listed(timelines)}"
+                reason=f"{location} has no timeline {target.timeline:x}. It has {_format_timelines(timelines)}"
             )
         return inventory.timelines[target.timeline]
     if len(timelines) == 1:
@@ -70,10 +70,12 @@ def choose_timeline(inventory: Inventory, target: Target) -> Timeline:
     else:
         candidates = [one for one in timelines if _was_running(one, target.unix_s)]
         if not candidates:
-            raise unreachable_time(place, timelines, target.unix_s, "no cluster was archived then")
+            raise unrecoverable_time_error(
+                location, timelines, target.unix_s, "no cluster was archived then"
+            )
     if len(candidates) > 1:
         raise SnapshotRefused(
-            reason=f"{place} has backups of several clusters: {_listed(candidates)}. Choose one "
+            reason=f"{location} has backups of several clusters: {_format_timelines(candidates)}. Choose one "
             "with --timeline (for a server: --restore-timeline)"
         )
     return candidates[0]
@@ -85,13 +87,19 @@ def _supersedes(newest: Timeline, others: Sequence[Timeline]) -> bool:
     A timeline without a parent may be the empty cluster that a server founded after it lost its
     disk, which must not hide the real data.
     """
-    began_ms = newest.lifetime().from_ms + to_ms(PRECISION_S)
-    return bool(newest.lineage[0]) and all(one.lifetime().until_ms <= began_ms for one in others)
+    began_ms = newest.lifetime().from_ms + to_ms(COMMIT_TIME_PRECISION_S)
+    return bool(newest.parent_and_branch_index[0]) and all(
+        one.lifetime().until_ms <= began_ms for one in others
+    )
 
 
 def _may_differ_at(timeline: Timeline, timelines: Sequence[Timeline], revision: int) -> bool:
     """Return whether an earlier timeline may have the revision in a part that was abandoned."""
-    branches = [one.lineage[1] for one in timelines if one.lineage[0] == timeline.cluster_id]
+    branches = [
+        one.parent_and_branch_index[1]
+        for one in timelines
+        if one.parent_and_branch_index[0] == timeline.cluster_id
+    ]
     is_inherited = max(branches, default=0) >= timeline.last_index
     revisions = [snapshot.summary.revision for snapshot in timeline.snapshots]
     is_replayable = bool(timeline.segments) and any(number <= revision for number in revisions)
@@ -102,18 +110,18 @@ def _was_running(timeline: Timeline, unix_s: float) -> bool:
     return timeline.lifetime().contains(unix_s) or _snapshot_of(timeline, unix_s) is not None
 
 
-def _listed(timelines: Iterable[Timeline]) -> str:
+def _format_timelines(timelines: Iterable[Timeline]) -> str:
     return ", ".join(
         f"{timeline.cluster_id:x} ({' to '.join(map(format_time, timeline.lifetime()))})"
         for timeline in timelines
     )
 
 
-def unreachable_time(
-    place: str, timelines: Iterable[Timeline], unix_s: float | None, why: str
+def unrecoverable_time_error(
+    location: str, timelines: Iterable[Timeline], unix_s: float | None, why: str
 ) -> SnapshotRefused:
     """Return the error for an unrecoverable time or latest state, with the nearest alternatives."""
-    windows = [window for timeline in timelines for window in timeline.windows()]
+    windows = [window for timeline in timelines for window in timeline.recovery_windows()]
     nearest = []
     before = [w for w in windows if unix_s is None or w.period.until_ms <= to_ms(unix_s)]
     if before:
@@ -129,13 +137,13 @@ def unreachable_time(
         if nearest
         else "`dqlite-py snapshot list` shows what is recoverable"
     )
-    return SnapshotRefused(reason=f"cannot recover {wanted} from {place}: {why}. {advice}")
+    return SnapshotRefused(reason=f"cannot recover {wanted} from {location}: {why}. {advice}")
 
 
-def _point(window: Window, unix_ms: int) -> str:
-    origin = window.base.origin
-    if window.first_index == window.last_index and unix_ms == to_ms(origin.time_s):
-        return f"{format_time(unix_ms)} (the snapshot {window.base.file.name})"
+def _point(window: RecoveryWindow, unix_ms: int) -> str:
+    origin = window.base_snapshot.origin
+    if window.first_index == window.last_index and unix_ms == to_ms(origin.unix_time_s):
+        return f"{format_time(unix_ms)} (the snapshot {window.base_snapshot.file.name})"
     return f"{format_time(unix_ms)} (timeline {origin.cluster_id:x})"
 
 
@@ -144,25 +152,25 @@ class _Cut(NamedTuple):
     """The last entry that one segment shows as committed at a time."""
 
     last: int
-    segment: Segment
-    changes: Sequence[Change]  # without their data
+    segment: ArchiveSegment
+    changes: Sequence[ArchivedEntry]  # without their data
 
 
-def index_at(reader: TimelineReader, unix_s: float, warn: Callable[[str], None]) -> int:
+def index_at_time(reader: TimelineReader, unix_s: float, warn: Callable[[str], None]) -> int:
     """Return the last entry that was committed at a time. Raises SnapshotRefused if unknown."""
     timeline = reader.timeline
     covering = [s for s in timeline.segments if s.period and s.period.contains(unix_s)]
     cuts = [cut for segment in covering if (cut := _cut(reader, segment, unix_s)) is not None]
     if any(_contradicts(earlier, later) for earlier in cuts for later in cuts):
         raise SnapshotRefused(
-            reason=f"cannot recover {format_time(to_ms(unix_s))} from {reader.place}: the "
+            reason=f"cannot recover {format_time(to_ms(unix_s))} from {reader.location}: the "
             "cluster's clock was set back and showed that time twice. Choose another time, or use "
             "--revision"
         )
     last = max((cut.last for cut in cuts), default=None)
     # A segment that could not be read may have contradicted the result.
     unread = set(covering) - {cut.segment for cut in cuts}
-    if last is not None and all(s.first - 1 <= last <= s.last for s in unread):
+    if last is not None and all(s.first_index - 1 <= last <= s.last_index for s in unread):
         return last
     if (index := _snapshot_of(timeline, unix_s)) is not None:
         return index
@@ -173,35 +181,40 @@ def index_at(reader: TimelineReader, unix_s: float, warn: Callable[[str], None])
             "is exact"
         )
         return index
-    raise unreachable_time(reader.place, [timeline], unix_s, _why_uncovered(reader, unix_s))
+    raise unrecoverable_time_error(
+        reader.location, [timeline], unix_s, _why_uncovered(reader, unix_s)
+    )
 
 
-def _cut(reader: TimelineReader, segment: Segment, unix_s: float) -> _Cut | None:
-    changes = reader.read(segment)
+def _cut(reader: TimelineReader, segment: ArchiveSegment, unix_s: float) -> _Cut | None:
+    changes = reader.read_segment(segment)
     if changes is None:
         return None
-    earlier = (c.number for c in changes if c.unix_s is None or to_ms(c.unix_s) <= to_ms(unix_s))
+    earlier = (c.log_index for c in changes if c.unix_s is None or to_ms(c.unix_s) <= to_ms(unix_s))
     times = [change._replace(data=None) for change in changes]
-    return _Cut(max(earlier, default=segment.first - 1), segment, times)
+    return _Cut(max(earlier, default=segment.first_index - 1), segment, times)
 
 
 def _contradicts(earlier: _Cut, later: _Cut) -> bool:
     """Return whether ``later`` dates an entry well before the end of ``earlier``'s period."""
-    end = earlier.segment.last
+    end = earlier.segment.last_index
     if later.last <= end:
         return False
     assert earlier.segment.period is not None
     assert later.segment.period is not None
-    following = next((c.unix_s for c in later.changes if c.number == end + 1), None)
+    following = next((c.unix_s for c in later.changes if c.log_index == end + 1), None)
     following_ms = later.segment.period.from_ms if following is None else to_ms(following)
-    return following_ms < earlier.segment.period.until_ms - to_ms(PRECISION_S)
+    return following_ms < earlier.segment.period.until_ms - to_ms(COMMIT_TIME_PRECISION_S)
 
 
 def _snapshot_of(timeline: Timeline, unix_s: float) -> int | None:
     """Return the index of the snapshot that is listed with exactly this time, if there is one."""
     for snapshot in reversed(timeline.snapshots):
         origin = snapshot.origin
-        if snapshot.is_dated and to_ms(unix_s) in (to_ms(origin.time_s), int(origin.time_s) * 1000):
+        if snapshot.has_trusted_time and to_ms(unix_s) in (
+            to_ms(origin.unix_time_s),
+            int(origin.unix_time_s) * 1000,
+        ):
             return origin.index
     return None
 
@@ -213,18 +226,18 @@ def _index_by_archive_times(reader: TimelineReader, unix_s: float) -> int | None
     The result is None unless the archive reaches up to that time.
     """
     old = [segment for segment in reader.timeline.segments if not segment.has_commit_times]
-    known = [segment.last for segment in old if segment.unix_s <= unix_s]
-    dated = (snapshot.origin for snapshot in reader.timeline.snapshots if snapshot.is_dated)
-    known += [origin.index for origin in dated if origin.time_s <= unix_s]
+    known = [segment.last_index for segment in old if segment.written_unix_s <= unix_s]
+    dated = (snapshot.origin for snapshot in reader.timeline.snapshots if snapshot.has_trusted_time)
+    known += [origin.index for origin in dated if origin.unix_time_s <= unix_s]
     last = max(known, default=None)
     for segment in old:
-        if last is not None and segment.first <= last + 1 <= segment.last:
+        if last is not None and segment.first_index <= last + 1 <= segment.last_index:
             cut = _cut(reader, segment, unix_s)
             last = last if cut is None else max(last, cut.last)
     # The last entry of a segment was archived in the second before the time in its name.
     is_followed = last is not None and any(
-        segment.first <= last + 1 <= segment.last
-        or (segment.last == last and unix_s <= segment.unix_s)
+        segment.first_index <= last + 1 <= segment.last_index
+        or (segment.last_index == last and unix_s <= segment.written_unix_s)
         for segment in reader.timeline.segments
         if not segment.has_commit_times
     )

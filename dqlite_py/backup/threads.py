@@ -12,17 +12,19 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.loop.aside import run_in_daemon_thread
 
 T = TypeVar("T")
-_CLEANUP_S: Final = 0.3  # for cancelled work to remove its temporary files
+_CLEANUP_GRACE_S: Final = 0.3  # for cancelled work to remove its temporary files
 
 log = logging.getLogger(__name__)
 
 
-async def beside(work: Callable[[Callable[[], None]], T], stalled_s: float | None = None) -> T:
+async def run_in_backup_thread(
+    work: Callable[[Callable[[], None]], T], stall_timeout_s: float | None = None
+) -> T:
     """Run ``work`` in a daemon thread, so that a hung mount or bucket cannot delay the exit.
 
     ``work`` receives a function to call as it makes progress, which raises SnapshotRefused once
     the caller has been cancelled. The work is abandoned with SnapshotRefused if it does not call
-    that function for ``stalled_s``. Any error other than a DqliteError becomes SnapshotRefused.
+    that function for ``write_stall_timeout_s``. Any error other than a DqliteError becomes SnapshotRefused.
     """
     is_wanted, ticks = True, 0
 
@@ -36,13 +38,15 @@ async def beside(work: Callable[[Callable[[], None]], T], stalled_s: float | Non
     try:
         while not outcome.done():
             ticks_before = ticks
-            await asyncio.wait([outcome], timeout=stalled_s)
+            await asyncio.wait([outcome], timeout=stall_timeout_s)
             if not outcome.done() and ticks == ticks_before:
-                raise SnapshotRefused(reason=f"the destination made no progress for {stalled_s} s")
+                raise SnapshotRefused(
+                    reason=f"the destination made no progress for {stall_timeout_s} s"
+                )
     finally:
         is_wanted = False
         if not outcome.done():
-            await asyncio.wait([outcome], timeout=_CLEANUP_S)
+            await asyncio.wait([outcome], timeout=_CLEANUP_GRACE_S)
         outcome.cancel()  # an error of abandoned work is not reported
     error = outcome.exception()
     if error is None or isinstance(error, DqliteError):

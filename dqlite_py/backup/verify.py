@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 import apsw
 
 from dqlite_py.backup import archive, scratch
-from dqlite_py.backup.archive import SnapshotRefused, Source
-from dqlite_py.backup.encryption import Identities, KeyRequired
-from dqlite_py.backup.inventory import Inventory, Snapshot, Timeline
+from dqlite_py.backup.archive import DatabaseSource, SnapshotRefused
+from dqlite_py.backup.encryption import AgeIdentities, KeyRequired
+from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline
 from dqlite_py.backup.reader import TimelineReader
-from dqlite_py.backup.rewind import replayed
+from dqlite_py.backup.rewind import replay_from_snapshot
 from dqlite_py.sqlite.integrity import database_problems
 
 # Only damaged page trees count. The other findings of SQLite's integrity check, such as a row that
@@ -20,7 +20,7 @@ from dqlite_py.sqlite.integrity import database_problems
 _DAMAGE: Final = "*** in database main ***"
 
 
-class Check(NamedTuple):
+class VerificationResult(NamedTuple):
     """The result of restoring one snapshot and replaying the changes up to the next snapshot."""
 
     timeline: int | None  # None if the file's timeline is unknown
@@ -30,45 +30,63 @@ class Check(NamedTuple):
     problem: str  # empty if the check passed
 
 
-def verify(
-    inventory: Inventory, timelines: list[Timeline], identities: Identities
-) -> Iterator[Check]:
+def verify_backups(
+    inventory: BackupInventory, timelines: list[Timeline], identities: AgeIdentities
+) -> Iterator[VerificationResult]:
     """Restore each snapshot, replay the changes after it, and check every resulting database.
 
     Blocks. Raises KeyRequired, or SnapshotRefused if the scratch directory is unusable.
     """
     for file, error in inventory.unreadable:
-        yield Check(None, file.name, 0, 0, error.reason)
+        yield VerificationResult(None, file.name, 0, 0, error.reason)
     for timeline in timelines:
-        yield from _verify_timeline(inventory.place, timeline, identities)
+        yield from _verify_timeline(inventory.location, timeline, identities)
 
 
-def _verify_timeline(place: str, timeline: Timeline, identities: Identities) -> Iterator[Check]:
-    reader = TimelineReader(place, timeline, identities, lambda _: None)
-    chains = timeline.chains()
+def _verify_timeline(
+    location: str, timeline: Timeline, identities: AgeIdentities
+) -> Iterator[VerificationResult]:
+    reader = TimelineReader(location, timeline, identities, lambda _: None)
+    chains = timeline.segment_chains()
     for base, following in zip(timeline.snapshots, [*timeline.snapshots[1:], None], strict=False):
-        last = next((chain.last for chain in chains if chain.continues(base)), base.origin.index)
+        last = next(
+            (chain.last_index for chain in chains if chain.can_replay_on(base)), base.origin.index
+        )
         last = min(last, following.origin.index) if following else last
         problem = _restore(reader, base, last, following)
-        yield Check(timeline.cluster_id, base.file.name, base.origin.index, last, problem)
-    oldest = min((snapshot.origin.first_change for snapshot in timeline.snapshots), default=0)
+        yield VerificationResult(
+            timeline.cluster_id, base.file.name, base.origin.index, last, problem
+        )
+    oldest = min((snapshot.origin.first_replay_index for snapshot in timeline.snapshots), default=0)
     for segment in reader.timeline.segments[:]:  # redundant copies, which no replay has read
-        is_unread = segment.name not in reader.checked and segment.last >= oldest
-        if is_unread and reader.read(segment) is None:
+        is_unread = segment.name not in reader.verified_segments and segment.last_index >= oldest
+        if is_unread and reader.read_segment(segment) is None:
             problem = _problem(reader.failures.pop())
-            yield Check(timeline.cluster_id, segment.name, segment.first, segment.last, problem)
-    if chains and timeline.lacks_base():
+            yield VerificationResult(
+                timeline.cluster_id, segment.name, segment.first_index, segment.last_index, problem
+            )
+    if chains and timeline.lacks_base_snapshot():
         problem = "no snapshot precedes these changes without a gap, so they are not recoverable"
         newest = chains[-1]
-        yield Check(timeline.cluster_id, newest.tail.name, newest.first, newest.last, problem)
+        yield VerificationResult(
+            timeline.cluster_id,
+            newest.last_segment.name,
+            newest.first_index,
+            newest.last_index,
+            problem,
+        )
 
 
-def _restore(reader: TimelineReader, base: Snapshot, last: int, following: Snapshot | None) -> str:
+def _restore(
+    reader: TimelineReader, base: ListedSnapshot, last: int, following: ListedSnapshot | None
+) -> str:
     """Return what is wrong with a snapshot and the changes up to ``last``; empty if nothing."""
     reader.failures.clear()
     try:
-        with scratch.folder() as directory:
-            state = replayed(reader, base, last, None, directory, archive.nothing)
+        with scratch.temporary_directory() as directory:
+            state = replay_from_snapshot(
+                reader, base, last, None, directory, archive.ignore_progress
+            )
             if reader.failures or state is None:
                 return "; ".join(map(_problem, reader.failures))
             if state.origin.index != last:
@@ -90,9 +108,9 @@ def _problem(error: SnapshotRefused) -> str:
     return error.reason
 
 
-def _damage_in(source: Source) -> str:
+def _damage_in(source: DatabaseSource) -> str:
     try:
-        with archive.reading(source.path) as connection:
+        with archive.open_immutable(source.path) as connection:
             problems = database_problems(connection)
     except apsw.Error as error:
         return f"database {source.name} is damaged: {error}"

@@ -27,17 +27,17 @@ _MAX_DIRECTORY_BYTES: Final = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ZipMember:
     """A member of the ZIP file, as it was inflated."""
 
     size_bytes: int
     sha256: str  # hexadecimal
-    beginning: bytes
+    prefix: bytes
     # The fields that the central directory must repeat: offset, flags, method, CRC-32, both sizes.
     directory_entry: tuple[int, ...]
 
 
-class ZipStream:
+class ZipStreamVerifier:
     """Parses a ZIP file from chunks. Methods raise ValueError if it is damaged or truncated."""
 
     def __init__(self, beginning_bytes: int, complete: str, max_complete_bytes: int) -> None:
@@ -45,7 +45,7 @@ class ZipStream:
         self._beginning_bytes = beginning_bytes
         self._complete = complete
         self._max_complete_bytes = max_complete_bytes
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, ZipMember] = {}
         self._pending = b""
         self._fed_bytes = 0
         self._parser = self._parse()
@@ -59,7 +59,7 @@ class ZipStream:
         except zlib.error as error:
             raise ValueError(str(error)) from error
 
-    def finish(self) -> dict[str, Member]:
+    def finish(self) -> dict[str, ZipMember]:
         """Compare the central directory with the stream, and return the members by name."""
         import zipfile
 
@@ -105,7 +105,7 @@ class ZipStream:
                 yield
         entry = offset, flags, method, crc, self._position - start, size_bytes
         yield from self._take(_ZIP64_DESCRIPTOR_BYTES if is_zip64 else _DESCRIPTOR_BYTES)
-        self._members[name] = Member(size_bytes, digest.hexdigest(), bytes(beginning), entry)
+        self._members[name] = ZipMember(size_bytes, digest.hexdigest(), bytes(beginning), entry)
 
     @property
     def _position(self) -> int:

@@ -12,16 +12,30 @@ from typing import Any, Final, TypeVar
 import click
 from cryptography import x509
 
-from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.output import print_rows
 from dqlite_py.cluster import ca_status, enrollment, signing
-from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CLIENT, PEER, PENDING_FILE
-from dqlite_py.cluster.ca_rotation import FINISH, REISSUE, REMEDIES, STEPS, TRUST, Rotation, survey
-from dqlite_py.cluster.ca_status import MemberStatus
+from dqlite_py.cluster.ca_names import (
+    CA_FILE,
+    CA_KEY_FILES,
+    CERTIFICATES_PENDING_FILE,
+    CLIENT_PAIR,
+    PEER_PAIR,
+)
+from dqlite_py.cluster.ca_rotation import (
+    FINISH_STEP,
+    REISSUE_STEP,
+    REMEDY_BY_FAILURE,
+    ROTATION_STEPS,
+    TRUST_STEP,
+    CaRotation,
+    survey_members,
+)
+from dqlite_py.cluster.ca_status import MemberCaStatus
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed
-from dqlite_py.cluster.rotation import load_own
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.rotation import load_current_token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import WITNESS_FILE
@@ -30,23 +44,23 @@ from dqlite_py.system.tls.self_signed import key_pem, replace_files
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-MAX_DAYS: Final = 1095
+MAX_VALIDITY_DAYS: Final = 1095
 MAX_USER_BYTES: Final = 64  # of a common name (RFC 5280)
-ROTATE: Final = "dqlite-py certificate rotate-ca"
-CLIENT_STEPS: Final = {  # a witness has no clients
-    TRUST: "Restart k3s and other clients on this machine, so that they load {ca_file}. Give "
+ROTATE_CA_COMMAND: Final = "dqlite-py certificate rotate-ca"
+CLIENT_INSTRUCTIONS: Final = {  # a witness has no clients
+    TRUST_STEP: "Restart k3s and other clients on this machine, so that they load {ca_file}. Give "
     "that file to remote clients, and issue new certificates to users.",
-    REISSUE: "Copies of this machine's client.crt and client.key are outdated: replace them.",
-    FINISH: "Restart k3s and other clients once more, so that they stop trusting the old CA.",
+    REISSUE_STEP: "Copies of this machine's client.crt and client.key are outdated: replace them.",
+    FINISH_STEP: "Restart k3s and other clients once more, so that they stop trusting the old CA.",
 }
-NEXT_STEPS: Final = {
-    TRUST: "When all machines and clients trust the new CA, "
-    f"run `{ROTATE} {REISSUE}` on each machine.",
-    REISSUE: "When all machines and clients use the new CA, "
-    f"run `{ROTATE} {FINISH}` on each machine.",
-    FINISH: "This machine refuses certificates of the old CA.",
+NEXT_STEP_INSTRUCTIONS: Final = {
+    TRUST_STEP: "When all machines and clients trust the new CA, "
+    f"run `{ROTATE_CA_COMMAND} {REISSUE_STEP}` on each machine.",
+    REISSUE_STEP: "When all machines and clients use the new CA, "
+    f"run `{ROTATE_CA_COMMAND} {FINISH_STEP}` on each machine.",
+    FINISH_STEP: "This machine refuses certificates of the old CA.",
 }
-UNMANAGED: Final = (
+UNMANAGED_CA_MESSAGE: Final = (
     "{folder} has no CA that install.sh created; name its directory with --cert-dir. With your own "
     "certificates, follow 'Rotating your own CA' in docs/certificates.md. --auto-tls has no CA: "
     "delete pki/auto-*.crt in the data directory, and the server replaces them within 10 s"
@@ -64,13 +78,13 @@ def _machine_options(function: F) -> F:
     return function
 
 
-@click.group("certificate", cls=GuidedGroup)
+@click.group("certificate", cls=SuggestingGroup)
 def command() -> None:
     """Issue certificates for users, and replace the cluster's CA. Run as root on a member."""
 
 
 @command.command("rotate-ca")
-@click.argument("step", type=click.Choice(STEPS), default=TRUST)
+@click.argument("step", type=click.Choice(ROTATION_STEPS), default=TRUST_STEP)
 @_machine_options
 def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
     """Replace the CA without downtime, which revokes every certificate of the old one.
@@ -82,34 +96,38 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
     directory, urls = CertificateDirectory(cert_dir), _urls(endpoints)
     _require_installed(directory)
     if not directory.is_managed:
-        raise StartRefused(reason=UNMANAGED.format(folder=printable(cert_dir)))
+        raise StartRefused(reason=UNMANAGED_CA_MESSAGE.format(folder=printable(cert_dir)))
     token = _token(data_dir)
     is_witness = os.path.exists(os.path.join(data_dir, WITNESS_FILE))
-    rotation = Rotation(directory, token, urls, witness=is_witness)
-    with _explained(cert_dir), directory.locked():
-        run = {TRUST: rotation.trust, REISSUE: rotation.reissue, FINISH: rotation.finish}[step]
-        was_rotating = len(directory.cas()) > 1
+    rotation = CaRotation(directory, token, urls, witness=is_witness)
+    with _translate_errors(cert_dir), directory.locked():
+        run = {
+            TRUST_STEP: rotation.trust_new_ca,
+            REISSUE_STEP: rotation.reissue_certificates,
+            FINISH_STEP: rotation.finish,
+        }[step]
+        was_rotating = len(directory.trusted_cas()) > 1
         members = run()
-        new_ca = _name(directory.cas()[-1])
-    if step == FINISH and not was_rotating:
+        new_ca = _name(directory.trusted_cas()[-1])
+    if step == FINISH_STEP and not was_rotating:
         click.echo(f"No rotation is in progress on this machine. Its CA is '{new_ca}'.")
         return
     # The request also makes each server close the connections of a removed CA at once.
     for status in members.statuses.values():
-        _report([status.url], token, "certificate.rotate-ca", step=step, ca=new_ca)
+        _send_audit_event([status.url], token, "certificate.rotate-ca", step=step, ca=new_ca)
     click.echo(f"Step '{step}' is complete on this machine. The new CA is '{new_ca}'.")
     for name, error in members.failures.items():
         _warn(f"{name} is unreachable ({error}); the next step needs every member")
-    if step == TRUST and signing.derived_ca(token).certificate.public_key() in [
-        ca.public_key() for ca in directory.cas()
+    if step == TRUST_STEP and signing.derived_ca(token).certificate.public_key() in [
+        ca.public_key() for ca in directory.trusted_cas()
     ]:
         _warn(
             "the token is still the one that the old CA derives from. If it has leaked, its holder "
             "can fetch the new CA's key: change the token, and then rotate the CA again"
         )
     if not is_witness:
-        click.echo(CLIENT_STEPS[step].format(ca_file=directory.path(CA_FILE)))
-    click.echo(NEXT_STEPS[step])
+        click.echo(CLIENT_INSTRUCTIONS[step].format(ca_file=directory.path(CA_FILE)))
+    click.echo(NEXT_STEP_INSTRUCTIONS[step])
 
 
 @command.command("status")
@@ -121,9 +139,9 @@ def status_command(cert_dir: str, data_dir: str, endpoints: str, output: str) ->
     Exit 1 if a member cannot be checked.
     """
     if not CertificateDirectory(cert_dir).is_managed:
-        raise StartRefused(reason=UNMANAGED.format(folder=printable(cert_dir)))
-    with _explained(cert_dir):
-        members = survey(_urls(endpoints), _token(data_dir))
+        raise StartRefused(reason=UNMANAGED_CA_MESSAGE.format(folder=printable(cert_dir)))
+    with _translate_errors(cert_dir):
+        members = survey_members(_urls(endpoints), _token(data_dir))
     new_cas = {ca for status in members.statuses.values() for ca in status.cas[1:]}
     rows = [
         {
@@ -136,14 +154,22 @@ def status_command(cert_dir: str, data_dir: str, endpoints: str, output: str) ->
     ]
     print_rows(rows, output)
     for name, error in members.failures.items():
-        _warn(f"cannot check {name} ({error}); {REMEDIES[error.failure].format(name=name)}")
+        _warn(
+            f"cannot check {name} ({error}); {REMEDY_BY_FAILURE[error.failure].format(name=name)}"
+        )
     return 1 if members.failures else 0
 
 
-def _next_step(status: MemberStatus, new_cas: set[x509.Certificate]) -> str:
+def _next_step(status: MemberCaStatus, new_cas: set[x509.Certificate]) -> str:
     if len(status.cas) > 1:
-        return TRUST if len(new_cas) > 1 else FINISH if status.uses_newest_ca else REISSUE
-    return TRUST if new_cas - {*status.cas} else ""
+        return (
+            TRUST_STEP
+            if len(new_cas) > 1
+            else FINISH_STEP
+            if status.uses_newest_ca
+            else REISSUE_STEP
+        )
+    return TRUST_STEP if new_cas - {*status.cas} else ""
 
 
 @command.command("issue")
@@ -151,13 +177,13 @@ def _next_step(status: MemberStatus, new_cas: set[x509.Certificate]) -> str:
 @click.option("--output-dir", metavar="DIR", help="Where to write the files. [default: NAME]")
 @click.option(
     "--days",
-    type=click.IntRange(1, MAX_DAYS),
+    type=click.IntRange(1, MAX_VALIDITY_DAYS),
     default=365,
     show_default=True,
     help="How long it is valid.",
 )
 @_machine_options
-def issue(
+def issue_command(
     user: str, output_dir: str | None, days: int, cert_dir: str, data_dir: str, endpoints: str
 ) -> None:
     """Write ca.crt, client.crt and client.key for one user.
@@ -170,42 +196,42 @@ def issue(
     if output_dir is None and ("/" in user or user.startswith(".")):
         raise click.UsageError("this user's name is not a directory name; give --output-dir")
     target, directory = CertificateDirectory(output_dir or user), CertificateDirectory(cert_dir)
-    if any(map(target.has, (CA_KEY_FILES[0], f"{PEER}.key"))):
-        raise click.UsageError(f"{printable(target.folder)} holds a server's own certificates")
+    if any(map(target.has_file, (CA_KEY_FILES[0], f"{PEER_PAIR}.key"))):
+        raise click.UsageError(f"{printable(target.root)} holds a server's own certificates")
     _require_installed(directory)
-    urls, cas = _urls(endpoints), directory.cas()
-    ca = directory.ca(cas[-1] if directory.is_managed else cas[0])
+    urls, cas = _urls(endpoints), directory.trusted_cas()
+    ca = directory.load_ca(cas[-1] if directory.is_managed else cas[0])
     key = signing.new_key()
     certificate = ca.sign(signing.user_profile(user, timedelta(days=days)), key.public_key())
     files = {
-        f"{CLIENT}.key": key_pem(key),
-        f"{CLIENT}.crt": signing.to_pem(certificate),
+        f"{CLIENT_PAIR}.key": key_pem(key),
+        f"{CLIENT_PAIR}.crt": signing.to_pem(certificate),
         CA_FILE: signing.to_pem(*cas),
     }
-    with _explained(target.folder):
-        os.makedirs(target.folder, mode=0o700, exist_ok=True)
+    with _translate_errors(target.root):
+        os.makedirs(target.root, mode=0o700, exist_ok=True)
         replace_files({target.path(name): content for name, content in files.items()})
     expires = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
-    click.echo(f"Wrote ca.crt, client.crt and client.key to {printable(target.folder)}.")
+    click.echo(f"Wrote ca.crt, client.crt and client.key to {printable(target.root)}.")
     click.echo(f"The certificate of {user} expires on {expires}.")
     if directory.is_managed and len(cas) > 1:
-        _warn(f"the new CA signed it, so it works where `{ROTATE} {TRUST}` has run")
+        _warn(f"the new CA signed it, so it works where `{ROTATE_CA_COMMAND} {TRUST_STEP}` has run")
     serial = f"{certificate.serial_number:x}"
-    _announce(urls, data_dir, target_user=user, serial=serial, expires=expires)
+    _audit_issued(urls, data_dir, target_user=user, serial=serial, expires=expires)
 
 
-def _announce(urls: Sequence[str], data_dir: str, **fields: str) -> None:
+def _audit_issued(urls: Sequence[str], data_dir: str, **fields: str) -> None:
     """Log an issued certificate on a server, and warn if it would have full access."""
     danger = "this certificate can read and write everything, including Kubernetes' data"
     try:
         token = _token(data_dir)
-        status = ca_status.first_result(urls, partial(ca_status.query, token=token))
+        status = ca_status.try_urls(urls, partial(ca_status.query_ca_status, token=token))
     except (StartRefused, EnrollmentFailed) as error:
         cause = error.reason if isinstance(error, StartRefused) else error
         _warn(f"no audit log has this certificate, and authentication was not checked ({cause})")
         _warn(f"unless authentication is enabled, {danger}")
         return
-    _report([status.url], token, "certificate.issue", **fields)
+    _send_audit_event([status.url], token, "certificate.issue", **fields)
     if not status.authenticates_certificates:
         _warn(
             f"authentication is disabled, or --client-cert-auth is not set, so {danger}. "
@@ -213,10 +239,13 @@ def _announce(urls: Sequence[str], data_dir: str, **fields: str) -> None:
         )
 
 
-def _report(urls: Sequence[str], token: Token, event: str, **fields: str) -> None:
+def _send_audit_event(urls: Sequence[str], token: ClusterToken, event: str, **fields: str) -> None:
     try:
-        ca_status.first_result(
-            urls, lambda url: enrollment.call(url, token, enrollment.AUDIT, event=event, **fields)
+        ca_status.try_urls(
+            urls,
+            lambda url: enrollment.send_request(
+                url, token, enrollment.AUDIT_REQUEST, event=event, **fields
+            ),
         )
     except EnrollmentFailed as error:
         _warn(f"the event is missing from a server's audit log ({error})")
@@ -229,16 +258,16 @@ def _urls(endpoints: str) -> list[str]:
 
 
 def _require_installed(directory: CertificateDirectory) -> None:
-    if directory.has(PENDING_FILE):
+    if directory.has_file(CERTIFICATES_PENDING_FILE):
         raise StartRefused(
-            reason=f"{printable(directory.folder)} holds placeholders, because no other server was "
+            reason=f"{printable(directory.root)} holds placeholders, because no other server was "
             "reachable; start the service, or run install.sh again"
         )
 
 
-def _token(data_dir: str) -> Token:
+def _token(data_dir: str) -> ClusterToken:
     try:
-        token = load_own(data_dir)
+        token = load_current_token(data_dir)
     except OSError as error:
         reason = f"cannot read the token in {printable(data_dir)}: {error.strerror}; run as root"
         raise StartRefused(reason=reason) from None
@@ -250,18 +279,18 @@ def _token(data_dir: str) -> Token:
 
 
 @contextmanager
-def _explained(folder: str) -> Iterator[None]:
+def _translate_errors(path: str) -> Iterator[None]:
     try:
         yield
     except EnrollmentFailed as error:
-        if error.failure is enrollment.Failure.UNREACHABLE:
+        if error.failure is enrollment.EnrollmentFailure.UNREACHABLE:
             remedy = "name a running server with --endpoints"
         else:
-            remedy = REMEDIES[error.failure].format(name="that machine")
+            remedy = REMEDY_BY_FAILURE[error.failure].format(name="that machine")
         raise StartRefused(reason=f"{error}; {remedy}") from None
     except OSError as error:
         raise StartRefused(
-            reason=f"cannot write to {printable(folder)}: {error.strerror}; correct that and "
+            reason=f"cannot write to {printable(path)}: {error.strerror}; correct that and "
             "repeat the command"
         ) from None
 

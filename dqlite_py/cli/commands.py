@@ -8,8 +8,8 @@ from io import StringIO
 
 import click
 
-from dqlite_py.cli.nearest import GuidedGroup
-from dqlite_py.cli.startup import collector_spared
+from dqlite_py.cli.nearest import SuggestingGroup
+from dqlite_py.cli.startup import relaxed_gc
 from dqlite_py.system.escaping import escape_controls
 
 # Subcommands are imported on use, so that a server does not load tables and progress bars.
@@ -32,7 +32,7 @@ COMMANDS = {
 }
 
 
-class LazyGroup(GuidedGroup):
+class LazyGroup(SuggestingGroup):
     """A group that imports each subcommand on first use, from the location in ``COMMANDS``."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -46,7 +46,7 @@ class LazyGroup(GuidedGroup):
         if cmd_name not in COMMANDS:
             return None
         module, _, name = COMMANDS[cmd_name][0].partition(":")
-        with collector_spared():
+        with relaxed_gc():
             command = getattr(import_module(module), name or "command")
         assert isinstance(command, click.Command), cmd_name
         return command
@@ -78,7 +78,7 @@ def dqlite_py() -> None:
     """Run a Raft-replicated SQLite that serves the etcd v3 API."""
 
 
-def run(arguments: Sequence[str] | None) -> int:
+def run_command(arguments: Sequence[str] | None) -> int:
     """Run a command and return its exit code. click's errors are printed, all others propagate."""
     try:
         result = dqlite_py.main(

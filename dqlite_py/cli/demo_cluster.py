@@ -28,14 +28,14 @@ from dqlite_py.records import dataclass
 R = TypeVar("R", bound=Message)
 
 CALL_TIMEOUT_S = 10.0
-PAGE_KEYS = 1000
+KEYS_PER_PAGE = 1000
 
 
 class DemoFailed(click.ClickException):
     """A demo step had an unexpected result. The demo exits with code 1."""
 
 
-class Server:
+class DemoClient:
     """A gRPC connection to one demo server. Methods raise ``grpc.RpcError``."""
 
     def __init__(self, target: str) -> None:
@@ -74,16 +74,16 @@ class Server:
 
     def get_prefix(self, prefix: str, *, local: bool = False) -> dict[str, str]:
         """Read all keys under ``prefix`` at one revision; ``local`` makes the read serializable."""
-        found: dict[str, str] = {}
+        values: dict[str, str] = {}
         key, end, revision = prefix.encode(), prefix_end(prefix), 0
         while True:
             request = rpc_pb2.RangeRequest(
-                key=key, range_end=end, limit=PAGE_KEYS, revision=revision, serializable=local
+                key=key, range_end=end, limit=KEYS_PER_PAGE, revision=revision, serializable=local
             )
             page = self.call("/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse)
-            found |= {one.key.decode(): one.value.decode() for one in page.kvs}
+            values |= {one.key.decode(): one.value.decode() for one in page.kvs}
             if not page.more:
-                return found
+                return values
             revision = revision or page.header.revision
             key = page.kvs[-1].key + b"\0"
 
@@ -92,7 +92,7 @@ class Server:
         request = rpc_pb2.DeleteRangeRequest(key=key.encode())
         self.call("/etcdserverpb.KV/DeleteRange", request, rpc_pb2.DeleteRangeResponse)
 
-    def swap(self, key: str, expected: str, value: str) -> bool:
+    def compare_and_swap(self, key: str, expected: str, value: str) -> bool:
         """Put ``value`` if the key's value is ``expected``, and return whether it was."""
         request = rpc_pb2.TxnRequest(
             compare=[
@@ -112,7 +112,7 @@ class Server:
         response = self.call("/etcdserverpb.KV/Txn", request, rpc_pb2.TxnResponse)
         return bool(response.succeeded)
 
-    def grant(self, ttl_s: int) -> int:
+    def grant_lease(self, ttl_s: int) -> int:
         """Grant a lease and return its id."""
         request = rpc_pb2.LeaseGrantRequest(TTL=ttl_s)
         response = self.call("/etcdserverpb.Lease/LeaseGrant", request, rpc_pb2.LeaseGrantResponse)
@@ -140,7 +140,7 @@ class Server:
             rpc_pb2.HashKVResponse,
         )
 
-    def check(self) -> admin_pb2.CheckResponse:
+    def check_databases(self) -> admin_pb2.CheckResponse:
         """Have the server checkpoint its databases and run an integrity check on them."""
         return self.call(
             "/dqlite.v1.Admin/Check",
@@ -149,17 +149,17 @@ class Server:
             timeout_s=30.0,
         )
 
-    def watch(self, prefix: str) -> Watch:
+    def watch(self, prefix: str) -> DemoWatch:
         """Watch all keys under ``prefix``. Returns once the server has created the watch."""
         stub = self._channel.stream_stream(
             "/etcdserverpb.Watch/Watch",
             request_serializer=rpc_pb2.WatchRequest.SerializeToString,
             response_deserializer=rpc_pb2.WatchResponse.FromString,
         )
-        return Watch(stub, prefix)
+        return DemoWatch(stub, prefix)
 
 
-class Watch:
+class DemoWatch:
     """An open watch stream of the demo. Read it with ``events``."""
 
     def __init__(self, stub: Any, prefix: str) -> None:
@@ -183,7 +183,7 @@ class Watch:
             self._stream.cancel()
 
 
-def reason_of(error: grpc.RpcError) -> str:
+def format_rpc_error(error: grpc.RpcError) -> str:
     """Return the status code and message of a failed gRPC call."""
     call: Any = error
     return f"{call.code().name}: {call.details()}"
@@ -196,17 +196,17 @@ def prefix_end(prefix: str) -> bytes:
 
 
 # --- processes ------------------------------------------------------------------------------------
-READY_TEXT = b"ready to serve client requests"
+READY_LOG_TEXT = b"ready to serve client requests"
 READY_TIMEOUT_S = 120.0  # three servers may start and compile bytecode on a small board
 STOP_TIMEOUT_S = 10.0
-POLL_S = 0.02
+POLL_INTERVAL_S = 0.02
 LOG_TAIL_LINES = 15
 # Below the kernel's ephemeral ports, so that a killed server's port stays free.
 PORT_RANGE = (20_000, 32_000)
 
 
 @dataclass(frozen=True)
-class Place:
+class ServerLayout:
     """The name, directory and ports of one demo server."""
 
     name: str
@@ -216,36 +216,38 @@ class Place:
     metrics_port: int
 
     @property
-    def target(self) -> str:
+    def client_address(self) -> str:
         """The ``host:port`` that clients connect to."""
         return f"127.0.0.1:{self.client_port}"
 
     @property
-    def log(self) -> Path:
+    def log_path(self) -> Path:
         """The path of the server's log file."""
         return self.directory / f"{self.name}.log"
 
 
 # Builds the command line of one server, which is the same for its first start and a restart.
-Launcher = Callable[[Place, Sequence[Place]], list[str]]
+CommandBuilder = Callable[[ServerLayout, Sequence[ServerLayout]], list[str]]
 
 
-def dqlite_launcher(token: str) -> Launcher:
+def server_command_builder(token: str) -> CommandBuilder:
     """Return a builder of command lines: the first server bootstraps, and the others join it."""
 
-    def launch(place: Place, places: Sequence[Place]) -> list[str]:
-        first = places[0]
-        role = ["--cluster-init"] if place is first else [f"--server=http://{first.target}"]
+    def launch(layout: ServerLayout, layouts: Sequence[ServerLayout]) -> list[str]:
+        first = layouts[0]
+        role = (
+            ["--cluster-init"] if layout is first else [f"--server=http://{first.client_address}"]
+        )
         return [
             sys.executable,
             "-m",
             "dqlite_py",
             "server",
-            f"--name={place.name}",
-            f"--data-dir={place.directory / place.name}",
-            f"--listen-client-urls=http://{place.target}",
-            f"--listen-peer-urls=http://127.0.0.1:{place.peer_port}",
-            f"--listen-metrics-urls=http://127.0.0.1:{place.metrics_port}",
+            f"--name={layout.name}",
+            f"--data-dir={layout.directory / layout.name}",
+            f"--listen-client-urls=http://{layout.client_address}",
+            f"--listen-peer-urls=http://127.0.0.1:{layout.peer_port}",
+            f"--listen-metrics-urls=http://127.0.0.1:{layout.metrics_port}",
             f"--token={token}",
             *role,
         ]
@@ -253,18 +255,18 @@ def dqlite_launcher(token: str) -> Launcher:
     return launch
 
 
-def make_places(directory: Path, names: Sequence[str]) -> list[Place]:
+def allocate_layouts(directory: Path, names: Sequence[str]) -> list[ServerLayout]:
     """Return a layout for each server name, with free ports and its data below ``directory``."""
     ports = free_ports(3 * len(names))
     return [
-        Place(name, directory, *ports[3 * number : 3 * number + 3])
+        ServerLayout(name, directory, *ports[3 * number : 3 * number + 3])
         for number, name in enumerate(names)
     ]
 
 
 def free_ports(count: int) -> list[int]:
     """Return distinct ports of 127.0.0.1 on which nothing listens at this moment."""
-    found: list[int] = []
+    ports: list[int] = []
     for port in random.SystemRandom().sample(range(*PORT_RANGE), k=PORT_RANGE[1] - PORT_RANGE[0]):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -272,22 +274,22 @@ def free_ports(count: int) -> list[int]:
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
-        found.append(port)
-        if len(found) == count:
-            return found
+        ports.append(port)
+        if len(ports) == count:
+            return ports
     raise DemoFailed("no free ports on 127.0.0.1")
 
 
-class Process:
+class DemoServer:
     """One server process and the demo's connection to it."""
 
-    def __init__(self, place: Place, command: list[str]) -> None:
-        self.place = place
-        self.name = place.name
+    def __init__(self, layout: ServerLayout, command: list[str]) -> None:
+        self.layout = layout
+        self.name = layout.name
         self._command = command
         self._log_start = 0
         self._running: subprocess.Popen[bytes] | None = None
-        self.server = Server(place.target)
+        self.client = DemoClient(layout.client_address)
 
     @property
     def pid(self) -> int:
@@ -297,8 +299,10 @@ class Process:
 
     def start(self) -> None:
         """Start the process. Use ``wait_ready`` to wait until it serves clients."""
-        self._log_start = self.place.log.stat().st_size if self.place.log.exists() else 0
-        with self.place.log.open("ab") as log:
+        self._log_start = (
+            self.layout.log_path.stat().st_size if self.layout.log_path.exists() else 0
+        )
+        with self.layout.log_path.open("ab") as log:
             self._running = subprocess.Popen(  # noqa: S603 - our own interpreter and arguments
                 self._command,
                 stdin=subprocess.DEVNULL,
@@ -311,15 +315,15 @@ class Process:
         """Wait until the server logs that it is ready. Raises DemoFailed on exit or timeout."""
         assert self._running is not None
         deadline_s = time.monotonic() + READY_TIMEOUT_S
-        while READY_TEXT not in self._new_log():
+        while READY_LOG_TEXT not in self._new_log():
             if self._running.poll() is not None:
-                raise DemoFailed(f"{self.name} did not start{self._last_words()}")
+                raise DemoFailed(f"{self.name} did not start{self._format_log_tail()}")
             if time.monotonic() > deadline_s:
                 late = f"{self.name} is not ready after {READY_TIMEOUT_S:g} s"
-                raise DemoFailed(f"{late}{self._last_words()}")
-            time.sleep(POLL_S)
-        self.server.close()
-        self.server = Server(self.place.target)
+                raise DemoFailed(f"{late}{self._format_log_tail()}")
+            time.sleep(POLL_INTERVAL_S)
+        self.client.close()
+        self.client = DemoClient(self.layout.client_address)
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, to simulate a crash."""
@@ -348,12 +352,12 @@ class Process:
         lines = self._new_log().decode(errors="replace").splitlines()
         return "\n".join(lines[-LOG_TAIL_LINES:])
 
-    def _last_words(self) -> str:
+    def _format_log_tail(self) -> str:
         tail = self.log_tail()
         return f"; its last log lines:\n{tail}" if tail else ", and has logged nothing"
 
     def _new_log(self) -> bytes:
-        with self.place.log.open("rb") as log:
+        with self.layout.log_path.open("rb") as log:
             log.seek(self._log_start)
             return log.read()
 
@@ -361,18 +365,18 @@ class Process:
 class DemoCluster:
     """The server processes of the demo."""
 
-    def __init__(self, places: Sequence[Place], launch: Launcher) -> None:
-        self.processes = [Process(place, launch(place, places)) for place in places]
+    def __init__(self, layouts: Sequence[ServerLayout], launch: CommandBuilder) -> None:
+        self.processes = [DemoServer(layout, launch(layout, layouts)) for layout in layouts]
 
     @property
-    def running(self) -> list[Process]:
+    def running(self) -> list[DemoServer]:
         """The servers that are currently running."""
         return [process for process in self.processes if process.is_running]
 
-    def leader(self) -> Process | None:
+    def leader(self) -> DemoServer | None:
         """Return the server that reports itself as the leader, or None."""
         for process in self.running:
-            status = process.server.status()
+            status = process.client.status()
             if status.leader and status.leader == status.header.member_id:
                 return process
         return None
@@ -381,27 +385,27 @@ class DemoCluster:
         """Stop every running process; return exit codes by name. Never raises."""
         codes = {process.name: process.stop() for process in self.running}
         for process in self.processes:
-            process.server.close()
+            process.client.close()
         return codes
 
 
 # --- a write load that continues through a failover -----------------------------------------------
-WRITERS = 8
+WRITER_COUNT = 8
 TOTAL_PUTS = 3000
 KILL_AFTER_PUTS = 1000
-PREFIX = "demo/load/"
-PATIENCE_S = 30.0  # longest time without a single acknowledged write
+LOAD_KEY_PREFIX = "demo/load/"
+STALL_TIMEOUT_S = 30.0  # longest time without a single acknowledged write
 BACKOFF_S = 0.02
 # Short, so that the measured pause is the failover and not a put that hangs on the dead leader.
 PUT_TIMEOUT_S = 1.0
 
 
 @dataclass
-class Outcome:
+class LoadResult:
     """The puts and timings that the demo's writers observed. Times are monotonic seconds."""
 
     acknowledged: dict[str, str] = field(default_factory=dict)
-    unknown: int = 0  # puts that got an error: they may or may not have happened
+    unknown_outcomes: int = 0  # puts that got an error: they may or may not have happened
     began_s: float = 0.0
     ended_s: float = 0.0
     killed_s: float = 0.0
@@ -414,12 +418,12 @@ class Outcome:
         return len(self.acknowledged) / (self.ended_s - self.began_s)
 
     @property
-    def pause_s(self) -> float:
+    def failover_pause_s(self) -> float:
         """Seconds from the kill to the first acknowledged put that was sent after it."""
         return self.recovered_s - self.killed_s
 
 
-class Load:
+class WriteLoad:
     """Runs concurrent writers. Each key is written once, so a failed put is never retried."""
 
     def __init__(self, targets: Sequence[str], progress: Callable[[int], None]) -> None:
@@ -429,14 +433,14 @@ class Load:
         self._numbers = itertools.count()
         self._in_flight = 0
         self._enough_to_kill = threading.Event()
-        self.outcome = Outcome()
+        self.outcome = LoadResult()
 
-    def run(self, kill: Callable[[], None]) -> Outcome:
+    def run(self, kill: Callable[[], None]) -> LoadResult:
         """Write ``TOTAL_PUTS`` keys and call ``kill`` once midway. Raises DemoFailed on a stall."""
         self.outcome.began_s = time.monotonic()
-        with ThreadPoolExecutor(WRITERS, thread_name_prefix="writer") as pool:
-            writers = [pool.submit(self._write, number) for number in range(WRITERS)]
-            if self._enough_to_kill.wait(PATIENCE_S):
+        with ThreadPoolExecutor(WRITER_COUNT, thread_name_prefix="writer") as pool:
+            writers = [pool.submit(self._write, number) for number in range(WRITER_COUNT)]
+            if self._enough_to_kill.wait(STALL_TIMEOUT_S):
                 kill()
                 with self._lock:
                     self.outcome.killed_s = time.monotonic()
@@ -446,13 +450,13 @@ class Load:
         return self.outcome
 
     def _write(self, first: int) -> None:
-        servers = [Server(target) for target in self._targets]
+        servers = [DemoClient(target) for target in self._targets]
         chosen = first
         last_success_s = time.monotonic()
         try:
             while len(self.outcome.acknowledged) < TOTAL_PUTS:
-                if time.monotonic() - last_success_s > PATIENCE_S:
-                    raise DemoFailed(f"no write was acknowledged for {PATIENCE_S:g} s")
+                if time.monotonic() - last_success_s > STALL_TIMEOUT_S:
+                    raise DemoFailed(f"no write was acknowledged for {STALL_TIMEOUT_S:g} s")
                 if self._put_next(servers[chosen % len(servers)]):
                     last_success_s = time.monotonic()
                 else:
@@ -462,21 +466,21 @@ class Load:
             for server in servers:
                 server.close()
 
-    def _put_next(self, server: Server) -> bool:
+    def _put_next(self, server: DemoClient) -> bool:
         """Put one more key; return whether it was acknowledged."""
         with self._lock:
             if len(self.outcome.acknowledged) + self._in_flight >= TOTAL_PUTS:
                 return False  # the last puts are in flight; more are needed only if one fails
             self._in_flight += 1
         number = next(self._numbers)
-        key, value = f"{PREFIX}{number:06d}", f"value {number}"
+        key, value = f"{LOAD_KEY_PREFIX}{number:06d}", f"value {number}"
         sent_s = time.monotonic()
         try:
             server.put(key, value, timeout_s=PUT_TIMEOUT_S)
         except grpc.RpcError:
             with self._lock:
                 self._in_flight -= 1
-                self.outcome.unknown += 1
+                self.outcome.unknown_outcomes += 1
             return False
         self._acknowledged(key, value, sent_s, time.monotonic())
         return True

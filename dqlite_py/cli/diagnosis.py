@@ -18,26 +18,29 @@ from typing import Any, Final
 import click
 
 from dqlite_py.cli.endpoints import (
-    DEFAULT_PORT,
+    DEFAULT_CLIENT_PORT,
     PROBE_TIMEOUT_S,
-    UNIX_HOST,
-    Target,
+    UNIX_TLS_HOSTNAME,
+    ServerTarget,
     has_endpoints_option,
 )
 from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.h2 import frames
 from dqlite_py.records import dataclass
-from dqlite_py.status.wording import NO_CONNECTION, NO_SUCH_HOST, NOBODY_LISTENS, date_of
-from dqlite_py.system.escaping import printable
-from dqlite_py.system.tls.authority import (
-    NotTrusted,
+from dqlite_py.status.wording import (
+    CONNECTION_REFUSED_REASON,
+    NO_CONNECTION_REASON,
+    NO_SUCH_HOST_REASON,
+    format_date,
 )
-from dqlite_py.system.tls.contexts import client_context, why
-from dqlite_py.system.tls.der import Certificate, read_certificate
+from dqlite_py.system.escaping import printable
+from dqlite_py.system.tls.authority import UntrustedServer
+from dqlite_py.system.tls.contexts import client_context, describe_tls_error
+from dqlite_py.system.tls.der import CertificateInfo, read_certificate
 
 # Errors of grpcio and of the driver when a server was not reached or hung up before responding.
-UNREACHED = (
+CONNECTION_ERROR_TEXTS = (
     "failed to connect",
     "errors resolving",
     "Socket closed",
@@ -47,10 +50,10 @@ UNREACHED = (
     "the server hung up",
     "the connection broke",
 )
-UNSURE: Final = "it is not known whether this took effect"  # the driver's wording
-LOOK = "`dqlite-py status --cluster` says what is wrong"
+OUTCOME_UNKNOWN_TEXT: Final = "it is not known whether this took effect"  # the driver's wording
+RUN_STATUS_ADVICE = "`dqlite-py status --cluster` says what is wrong"
 # Advice to append to a server's error, by a substring of that error.
-REMEDIES: Final = {
+ADVICE_BY_ERROR: Final = {
     "user name is empty": "say who asks with --user NAME:PASSWORD",
     "permission denied": "name a user who may with --user, as one with the role root",
     "invalid user ID or password": "--user NAME:PASSWORD has another of the two",
@@ -65,23 +68,23 @@ REMEDIES: Final = {
     "member URLs are invalid": "write --peer-urls http://HOST:PORT, or https://",
     "too many learner members": "wait until one is a voter, or remove it",
     "not enough started members": "a quorum has to stay, so start or add others first",
-    "unhealthy cluster": LOOK,
-    "no answer in time": LOOK,
-    "etcdserver: no leader": LOOK,
-    "etcdserver: request timed out": LOOK,
+    "unhealthy cluster": RUN_STATUS_ADVICE,
+    "no answer in time": RUN_STATUS_ADVICE,
+    "etcdserver: no leader": RUN_STATUS_ADVICE,
+    "etcdserver: request timed out": RUN_STATUS_ADVICE,
 }
 
 
-PAGE_MAX_BYTES: Final = 1 << 16
-WITNESS_PORT: Final = 2381  # the default of --listen-metrics-urls
-SILENT: Final = "it is connected to, and does not answer"
-CLIENT_PORT: Final = "name the client port (--listen-client-urls, 2379 if not set)"
-PEERS: Final = f"if this is the port for members, {CLIENT_PORT}"
-RENEW: Final = "put a new one into the files of --cert-file and --key-file"
+MAX_VERSION_PAGE_BYTES: Final = 1 << 16
+DEFAULT_METRICS_PORT: Final = 2381  # the default of --listen-metrics-urls
+NO_RESPONSE_TEXT: Final = "it is connected to, and does not answer"
+CLIENT_PORT_ADVICE: Final = "name the client port (--listen-client-urls, 2379 if not set)"
+PEER_PORT_ADVICE: Final = f"if this is the port for members, {CLIENT_PORT_ADVICE}"
+RENEW_CERTIFICATE_ADVICE: Final = "put a new one into the files of --cert-file and --key-file"
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class FailureDiagnosis:
     """Why calls to a server fail, and what to do about it. The texts are empty if unknown.
 
     ``is_permanent`` is true if the address itself is wrong, so that waiting is pointless.
@@ -89,177 +92,186 @@ class Obstacle:
 
     cause: str = ""
     remedy: str = ""
-    stays: bool = False
+    is_permanent: bool = False
 
 
-def explained(said: str, target: Target) -> Obstacle:
+def diagnose_error(message: str, target: ServerTarget) -> FailureDiagnosis:
     """Return the cause of an error ``message`` from a server or from gRPC, with advice.
 
     If the server was not reached, this probes ``target``, which blocks for up to a few seconds.
     """
-    said = printable(" ".join(said.split()))
-    remedy = next((do for words, do in REMEDIES.items() if words in said), "")
-    obstacle = Obstacle(said, remedy)
-    if any(words in said for words in UNREACHED):
-        found = why_unreached(target)
-        obstacle = found if found.cause else Obstacle(said)
+    message = printable(" ".join(message.split()))
+    remedy = next((do for words, do in ADVICE_BY_ERROR.items() if words in message), "")
+    diagnosis = FailureDiagnosis(message, remedy)
+    if any(words in message for words in CONNECTION_ERROR_TEXTS):
+        probed = diagnose_connection(target)
+        diagnosis = probed if probed.cause else FailureDiagnosis(message)
     if not has_endpoints_option():
-        obstacle = replace(obstacle, remedy=obstacle.remedy.replace(" with --endpoints", ""))
-    return obstacle
+        diagnosis = replace(diagnosis, remedy=diagnosis.remedy.replace(" with --endpoints", ""))
+    return diagnosis
 
 
-def advised(said: str, target: Target) -> click.ClickException:
+def explain_driver_error(message: str, target: ServerTarget) -> click.ClickException:
     """Convert an error message of the SQL driver to a command-line error, with any advice."""
     # Imported lazily; a caller with a driver error has already loaded it.
-    from dqlite_py.client.exceptions import CREATING, LOOKING, NAMING
+    from dqlite_py.client.exceptions import CREATE_HINT, LOGIN_HINT, STATUS_HINT
 
-    said = said.replace(CREATING, "--create makes it")
-    said = said.removesuffix(NAMING).removesuffix(LOOKING)
-    obstacle = explained(said, target)
-    cause = said if obstacle.cause in said else f"{target}: {obstacle.cause}"
-    before, unsure, _ = said.partition(UNSURE)
+    message = message.replace(CREATE_HINT, "--create makes it")
+    message = message.removesuffix(LOGIN_HINT).removesuffix(STATUS_HINT)
+    diagnosis = diagnose_error(message, target)
+    cause = message if diagnosis.cause in message else f"{target}: {diagnosis.cause}"
+    before, unsure, _ = message.partition(OUTCOME_UNKNOWN_TEXT)
     if unsure and unsure not in cause:
         cause = f"{before}{unsure}: {cause}"
-    return click.ClickException(f"{cause}: {obstacle.remedy}" if obstacle.remedy else cause)
+    return click.ClickException(f"{cause}: {diagnosis.remedy}" if diagnosis.remedy else cause)
 
 
-def certificate_of(target: Target) -> Certificate | None:
+def fetch_server_certificate(target: ServerTarget) -> CertificateInfo | None:
     """Return the certificate that a server presents, or None if it has none. Blocks."""
     if target.tls is None:
         return None
     try:
         with _opened(target, verify=False) as stream:
             return _certificate(stream)
-    except (OSError, NotTrusted, DqliteError):
+    except (OSError, UntrustedServer, DqliteError):
         return None
 
 
-def why_unreached(target: Target) -> Obstacle:
+def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
     """Probe ``target`` after a failed connection, and return the cause, which may be empty.
 
     Blocks for up to a few seconds.
     """
     try:
-        _connected(target).close()
+        _connect(target).close()
     except (ConnectionRefusedError, FileNotFoundError):
-        if _is_usual(target) and _is_witness_here():
-            return Obstacle(
+        if _is_default_local(target) and _is_witness_here():
+            return FailureDiagnosis(
                 "a witness runs on this machine, and serves no clients",
-                f"name a server with --endpoints; http://localhost:{WITNESS_PORT}/health says how "
+                f"name a server with --endpoints; http://localhost:{DEFAULT_METRICS_PORT}/health says how "
                 "the witness is",
             )
-        return Obstacle(
-            NOBODY_LISTENS, "start the server, or name its client port with --endpoints"
+        return FailureDiagnosis(
+            CONNECTION_REFUSED_REASON, "start the server, or name its client port with --endpoints"
         )
     except socket.gaierror as error:
-        return Obstacle(f"{NO_SUCH_HOST} ({error.strerror})")
+        return FailureDiagnosis(f"{NO_SUCH_HOST_REASON} ({error.strerror})")
     except OSError as error:
-        return Obstacle(f"{NO_CONNECTION} ({error.strerror or 'no answer in time'})")
+        return FailureDiagnosis(f"{NO_CONNECTION_REASON} ({error.strerror or 'no answer in time'})")
     try:
-        return _of_tls(target) if _speaks_tls(target) else _of_clear(target)
+        return _diagnose_tls(target) if _speaks_tls(target) else _diagnose_plaintext(target)
     except TimeoutError:
-        return Obstacle(
-            SILENT, f"name another server with --endpoints; if it is none of these, {CLIENT_PORT}"
+        return FailureDiagnosis(
+            NO_RESPONSE_TEXT,
+            f"name another server with --endpoints; if it is none of these, {CLIENT_PORT_ADVICE}",
         )
     except (OSError, DqliteError):
-        return Obstacle()
+        return FailureDiagnosis()
 
 
-def _is_usual(target: Target) -> bool:
+def _is_default_local(target: ServerTarget) -> bool:
     """Return whether ``target`` is the default client address on this machine."""
     port = target.address.rpartition(":")[2]
-    return _host(target) in LOOPBACK_HOSTS and port == str(DEFAULT_PORT)
+    return _host(target) in LOOPBACK_HOSTS and port == str(DEFAULT_CLIENT_PORT)
 
 
 def _is_witness_here() -> bool:
     """Return whether a witness responds on this machine's default metrics port."""
     try:
-        with socket.create_connection(("localhost", WITNESS_PORT), PROBE_TIMEOUT_S) as stream:
-            return bool((_page(stream) or {}).get("witness"))
+        with socket.create_connection(
+            ("localhost", DEFAULT_METRICS_PORT), PROBE_TIMEOUT_S
+        ) as stream:
+            return bool((_fetch_version_page(stream) or {}).get("witness"))
     except OSError:
         return False
 
 
-def _of_clear(target: Target) -> Obstacle:
+def _diagnose_plaintext(target: ServerTarget) -> FailureDiagnosis:
     """Diagnose a port that does not use TLS."""
     wrong = _wrong_port(replace(target, tls=None))
     if target.tls is not None and not wrong.cause:
-        return Obstacle("it does not speak TLS", f"write {_url(target, 'http')}", stays=True)
+        return FailureDiagnosis(
+            "it does not speak TLS", f"write {_url(target, 'http')}", is_permanent=True
+        )
     return wrong
 
 
-def _of_tls(target: Target) -> Obstacle:
+def _diagnose_tls(target: ServerTarget) -> FailureDiagnosis:
     """Diagnose a port that uses TLS."""
     if target.tls is None:
         url = _url(target, "https")
         remedy = f"it needs {url}, and --cacert FILE with its authority"
-        return Obstacle("it speaks TLS", remedy, stays=True)
+        return FailureDiagnosis("it speaks TLS", remedy, is_permanent=True)
     try:
         with _opened(target, verify=False) as stream:
             certificate = _certificate(stream)
-            _page(stream)  # in TLS 1.3, a client certificate is rejected only now
-    except (ssl.SSLError, NotTrusted) as error:
-        reason = why(error) if isinstance(error, ssl.SSLError) else str(error)
-        return Obstacle(reason, "" if target.tls.cert else "show one with --cert and --key")
+            _fetch_version_page(stream)  # in TLS 1.3, a client certificate is rejected only now
+    except (ssl.SSLError, UntrustedServer) as error:
+        reason = describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
+        return FailureDiagnosis(reason, "" if target.tls.cert else "show one with --cert and --key")
     if not target.tls.insecure_skip_verify:
         try:
             with _opened(target, verify=True):
                 pass
-        except NotTrusted as error:
-            return Obstacle(str(error), _remedy(str(error), certificate))
+        except UntrustedServer as error:
+            return FailureDiagnosis(str(error), _remedy(str(error), certificate))
     return _wrong_port(target)
 
 
-def _wrong_port(target: Target) -> Obstacle:
+def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
     """Return a diagnosis if the port is a peer port, a metrics port or another program's."""
     with _opened(target, verify=False, protocol="h2") as stream:
         if _speaks_http2(stream):
-            return Obstacle()
+            return FailureDiagnosis()
     with _opened(target, verify=False) as stream:
-        page = _page(stream)
-    if page is None and _is_for_members(target):
-        return Obstacle("it is the port for members, not for clients", CLIENT_PORT, stays=True)
+        page = _fetch_version_page(stream)
+    if page is None and _is_peer_port(target):
+        return FailureDiagnosis(
+            "it is the port for members, not for clients", CLIENT_PORT_ADVICE, is_permanent=True
+        )
     if page is None and target.tls is not None and not target.tls.cert:
-        return Obstacle(
-            "it hangs up", f"it may ask for a certificate (--cert and --key), or {PEERS}"
+        return FailureDiagnosis(
+            "it hangs up", f"it may ask for a certificate (--cert and --key), or {PEER_PORT_ADVICE}"
         )
     if page is None:
-        return Obstacle("it hangs up", PEERS)
+        return FailureDiagnosis("it hangs up", PEER_PORT_ADVICE)
     if "etcdserver" in page:
-        return Obstacle("it is a port for metrics, not for clients", CLIENT_PORT, stays=True)
-    return Obstacle("it is no server of this kind", CLIENT_PORT)
+        return FailureDiagnosis(
+            "it is a port for metrics, not for clients", CLIENT_PORT_ADVICE, is_permanent=True
+        )
+    return FailureDiagnosis("it is no server of this kind", CLIENT_PORT_ADVICE)
 
 
-def _is_for_members(target: Target) -> bool:
+def _is_peer_port(target: ServerTarget) -> bool:
     """Return whether this is a peer port. One that requires certificates is not detected."""
     # Imported lazily: loads the driver.
-    from dqlite_py.client.calls import MEMBERS_GREETING, REFUSAL
+    from dqlite_py.client.calls import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
 
-    with suppress(OSError, NotTrusted), _opened(target, verify=False) as stream:
-        stream.sendall(MEMBERS_GREETING)
-        with stream.makefile("rb") as answer:
-            return answer.read(4 + len(REFUSAL)).endswith(REFUSAL)
+    with suppress(OSError, UntrustedServer), _opened(target, verify=False) as stream:
+        stream.sendall(PEER_HANDSHAKE_PROBE)
+        with stream.makefile("rb") as response:
+            return response.read(4 + len(PEER_REJECTION_PREFIX)).endswith(PEER_REJECTION_PREFIX)
     return False
 
 
-def _remedy(reason: str, certificate: Certificate) -> str:
+def _remedy(reason: str, certificate: CertificateInfo) -> str:
     """Return advice for a server certificate that failed verification."""
     if "has expired" in reason:
-        return f"it ended on {date_of(certificate.ends_s)}, so {RENEW}"
+        return f"it ended on {format_date(certificate.not_after_s)}, so {RENEW_CERTIFICATE_ADVICE}"
     if "issuer" in reason or "self-signed" in reason:
         return "name its authority with --cacert FILE"
     return ""
 
 
-def _url(target: Target, scheme: str) -> str:
+def _url(target: ServerTarget, scheme: str) -> str:
     return f"{scheme.replace('http', 'unix') if target.is_unix else scheme}://{target}"
 
 
-def _host(target: Target) -> str:
-    return UNIX_HOST if target.is_unix else target.address.rpartition(":")[0].strip("[]")
+def _host(target: ServerTarget) -> str:
+    return UNIX_TLS_HOSTNAME if target.is_unix else target.address.rpartition(":")[0].strip("[]")
 
 
-def _connected(target: Target) -> socket.socket:
+def _connect(target: ServerTarget) -> socket.socket:
     if not target.is_unix:
         port = int(target.address.rpartition(":")[2])
         return socket.create_connection((_host(target), port), PROBE_TIMEOUT_S)
@@ -274,12 +286,14 @@ def _connected(target: Target) -> socket.socket:
 
 
 @contextmanager
-def _opened(target: Target, *, verify: bool, protocol: str = "http/1.1") -> Iterator[socket.socket]:
+def _opened(
+    target: ServerTarget, *, verify: bool, protocol: str = "http/1.1"
+) -> Iterator[socket.socket]:
     """Yield a socket that is connected to the server, with TLS if ``target`` uses it.
 
     Raises NotTrusted if the TLS handshake fails, and StartRefused for an unusable file.
     """
-    with _connected(target) as raw:
+    with _connect(target) as raw:
         if target.tls is None:
             yield raw
             return
@@ -287,7 +301,7 @@ def _opened(target: Target, *, verify: bool, protocol: str = "http/1.1") -> Iter
         try:
             stream = context.wrap_socket(raw, server_hostname=_host(target))
         except ssl.SSLError as error:
-            raise NotTrusted(why(error)) from error
+            raise UntrustedServer(describe_tls_error(error)) from error
         with stream:
             yield stream
 
@@ -295,21 +309,21 @@ def _opened(target: Target, *, verify: bool, protocol: str = "http/1.1") -> Iter
 def _speaks_http2(stream: socket.socket) -> bool:
     """Return whether the server's first frame is SETTINGS. Source: RFC 9113 section 3.4."""
     try:
-        stream.sendall(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0))
-        with stream.makefile("rb") as answer:
-            return answer.read(frames.HEADER_BYTES)[3:4] == bytes([frames.SETTINGS])
+        stream.sendall(frames.PREFACE + frames.encode_frame(frames.SETTINGS, 0, 0))
+        with stream.makefile("rb") as response:
+            return response.read(frames.FRAME_HEADER_BYTES)[3:4] == bytes([frames.SETTINGS])
     except TimeoutError:
         raise
     except OSError:
         return False
 
 
-def _speaks_tls(target: Target) -> bool:
+def _speaks_tls(target: ServerTarget) -> bool:
     """Return whether the listener responds to a TLS handshake, even if with an alert."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    with _connected(target) as raw:
+    with _connect(target) as raw:
         try:
             context.wrap_socket(raw, server_hostname=_host(target)).close()
         except ssl.SSLError as error:
@@ -321,20 +335,20 @@ def _speaks_tls(target: Target) -> bool:
     return True
 
 
-def _certificate(stream: socket.socket) -> Certificate:
+def _certificate(stream: socket.socket) -> CertificateInfo:
     assert isinstance(stream, ssl.SSLSocket)
     der = stream.getpeercert(binary_form=True)
     assert der is not None, "a server without certificate does not speak TLS"
     return read_certificate(der)
 
 
-def _page(stream: socket.socket) -> dict[str, Any] | None:
+def _fetch_version_page(stream: socket.socket) -> dict[str, Any] | None:
     """Return the JSON object at /version: empty for any other response, None for no response."""
     connection = http.client.HTTPConnection("localhost", timeout=PROBE_TIMEOUT_S)
     connection.sock = stream
     try:
         connection.request("GET", "/version", headers={"connection": "close"})
-        page = json.loads(connection.getresponse().read(PAGE_MAX_BYTES))
+        page = json.loads(connection.getresponse().read(MAX_VERSION_PAGE_BYTES))
     except (http.client.HTTPException, ConnectionError):
         return None
     except ValueError:

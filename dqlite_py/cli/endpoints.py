@@ -18,21 +18,21 @@ from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.errors import DqliteError, InvalidSetting
 from dqlite_py.records import dataclass
 from dqlite_py.system.tls.authority import (
-    NotTrusted,
-    context_trusting,
-    handshake,
+    UntrustedServer,
+    client_context_for_bundle,
+    connect_tls,
     read_pem,
-    system_authorities,
+    system_ca_bundle,
 )
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
 
 if TYPE_CHECKING:
-    from dqlite_py.client.wire import Wire
+    from dqlite_py.client.wire import Transport
 
 # --- targets: plaintext, or TLS as with etcdctl's flags -------------------------------------------
-DEFAULT_PORT: Final = 2379
-HOST_ALONE: Final = re.compile(r"https?://([^:/@\[\]]+|\[[^\]]+\])")
-UNIX_HOST = "localhost"
+DEFAULT_CLIENT_PORT: Final = 2379
+URL_WITHOUT_PORT: Final = re.compile(r"https?://([^:/@\[\]]+|\[[^\]]+\])")
+UNIX_TLS_HOSTNAME = "localhost"
 MAX_RESPONSE_BYTES = 2**31 - 1
 PROBE_TIMEOUT_S: Final = 3.0
 
@@ -42,7 +42,7 @@ class CallRefused(click.ClickException):
 
 
 @dataclass(frozen=True, slots=True)
-class ClientTls:
+class ClientTlsOptions:
     """The TLS options of a command. Files are paths of PEM files, empty if not given."""
 
     cacert: str = ""
@@ -55,7 +55,7 @@ class ClientTls:
             raise click.UsageError("--cert and --key belong together")
 
     @property
-    def given(self) -> bool:
+    def is_configured(self) -> bool:
         """Whether any TLS option is set, which makes TLS the default scheme (as in etcdctl)."""
         return bool(self.cacert or self.cert or self.insecure_skip_verify)
 
@@ -64,21 +64,21 @@ class ClientTls:
         return TlsFiles(self.cert, self.key, self.cacert)
 
 
-NO_TLS = ClientTls()
+NO_TLS = ClientTlsOptions()
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class ServerTarget:
     """The address and TLS options of one server. ``str()`` returns the address."""
 
     address: str  # host:port, or the path of a Unix socket
-    tls: ClientTls | None = None  # None: plaintext
+    tls: ClientTlsOptions | None = None  # None: plaintext
     is_unix: bool = False
 
     def __str__(self) -> str:
         return self.address
 
-    def channel(self) -> grpc.Channel:
+    def open_channel(self) -> grpc.Channel:
         """Return a new grpcio channel, which the caller must close.
 
         grpcio always verifies the server. To skip verification, the server's certificate is fetched
@@ -98,24 +98,24 @@ class Target:
         try:
             context = client_context(files, verify_server=not self.tls.insecure_skip_verify)
             given, key, certificate = read_pem(files)
-            authorities = given or system_authorities() or None
+            authorities = given or system_ca_bundle() or None
             if self.tls.insecure_skip_verify:
-                authorities, host = self._look(context, files)
+                authorities, host = self._fetch_certificate(context, files)
                 options.append(("grpc.ssl_target_name_override", host))
         except DqliteError as error:
             raise CallRefused(str(error)) from None
-        except (NotTrusted, OSError) as error:
+        except (UntrustedServer, OSError) as error:
             raise CallRefused(f"{self}: {error}") from None
         if self.is_unix:
             # No certificate names a socket path, and the server is on this machine.
-            options.append(("grpc.ssl_target_name_override", UNIX_HOST))
+            options.append(("grpc.ssl_target_name_override", UNIX_TLS_HOSTNAME))
         credentials = grpc.ssl_channel_credentials(authorities, key, certificate)
         return grpc.secure_channel(name, credentials, options=options)
 
-    def transport(self) -> Wire:
+    def driver_transport(self) -> Transport:
         """Return a transport for the SQL driver. Raises CallRefused if a TLS file is unusable."""
-        from dqlite_py.client.calls import CallWire  # most commands do not need the driver
-        from dqlite_py.client.lines import blocking_dial
+        from dqlite_py.client.calls import GrpcTransport  # most commands do not need the driver
+        from dqlite_py.client.lines import blocking_dialer
 
         context = None
         if self.tls is not None:
@@ -124,25 +124,25 @@ class Target:
                 context = client_context(self.tls.files(), verify_server=verify, alpn=["h2"])
             except DqliteError as error:
                 raise CallRefused(str(error)) from None
-        dial = blocking_dial(context, is_unix=self.is_unix)
-        # ``why_unreached`` diagnoses failures, and names flags instead of the driver's settings.
-        return CallWire(self.address, dial, secure=context is not None, diagnose=False)
+        dial = blocking_dialer(context, is_unix=self.is_unix)
+        # ``diagnose_connection`` diagnoses failures, and names flags instead of the driver's settings.
+        return GrpcTransport(self.address, dial, secure=context is not None, diagnose=False)
 
-    def _look(self, context: ssl.SSLContext, files: TlsFiles) -> tuple[bytes, str]:
+    def _fetch_certificate(self, context: ssl.SSLContext, files: TlsFiles) -> tuple[bytes, str]:
         """Return the server's certificate in PEM, and a host name for which it is valid."""
         if self.is_unix:
-            raise NotTrusted("--insecure-skip-tls-verify does not work over a unix socket")
+            raise UntrustedServer("--insecure-skip-tls-verify does not work over a unix socket")
         host, _, port = self.address.rpartition(":")
         host = host.strip("[]")
-        with handshake(host, int(port), context) as shown:
+        with connect_tls(host, int(port), context) as shown:
             der = shown.getpeercert(binary_form=True)
         assert der is not None, "a server without certificate does not speak TLS"
         pem = ssl.DER_cert_to_PEM_cert(der)
         # getpeercert() returns the parsed fields only for a verified certificate.
-        trusting = context_trusting(pem, files)
+        trusting = client_context_for_bundle(pem, files)
         trusting.check_hostname = False
         trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        with handshake(host, int(port), trusting) as verified:
+        with connect_tls(host, int(port), trusting) as verified:
             return pem.encode(), _name_in(verified.getpeercert())
 
 
@@ -151,14 +151,14 @@ def _name_in(certificate: Any) -> str:
     for kind, name in (certificate or {}).get("subjectAltName", ()):
         if kind in {"DNS", "IP Address"}:
             return str(name).replace("*", "any", 1)
-    raise NotTrusted("the server's certificate names no host")
+    raise UntrustedServer("the server's certificate names no host")
 
 
 # --- options --------------------------------------------------------------------------------------
 F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT_ENDPOINT = "http://127.0.0.1:2379"
-USER = "dqlite_py.cli.user"  # key of (name, password) in click's context
+CREDENTIALS_KEY = "dqlite_py.cli.user"  # key of (name, password) in click's context
 _USER_OPTION = click.option(
     "--user",
     default="",
@@ -198,9 +198,9 @@ def connection_options(function: F) -> F:
         user: str,
         **kwargs: Any,
     ) -> Any:
-        tls = ClientTls(cacert, cert, key, insecure_skip_tls_verify)
+        tls = ClientTlsOptions(cacert, cert, key, insecure_skip_tls_verify)
         if user:
-            click.get_current_context().meta[USER] = _name_and_password(user)
+            click.get_current_context().meta[CREDENTIALS_KEY] = _name_and_password(user)
         return function(*args, tls=tls, **kwargs)
 
     decorated: Any = with_tls
@@ -227,10 +227,10 @@ def connection_options(function: F) -> F:
 
 def _name_and_password(text: str) -> tuple[str, str]:
     name, colon, password = text.partition(":")
-    return name, password if colon else _asked_password()
+    return name, password if colon else _prompt_for_password()
 
 
-def _asked_password() -> str:
+def _prompt_for_password() -> str:
     with warnings.catch_warnings():
         warnings.simplefilter("error", GetPassWarning)
         try:
@@ -251,13 +251,13 @@ def has_endpoints_option() -> bool:
     return context is None or any(one.name == "endpoints" for one in context.command.params)
 
 
-def caller() -> tuple[str, str] | None:
+def current_credentials() -> tuple[str, str] | None:
     """Return the user name and password from the running command's ``--user``, if given."""
     context = click.get_current_context(silent=True)
-    return None if context is None else context.meta.get(USER)
+    return None if context is None else context.meta.get(CREDENTIALS_KEY)
 
 
-def parse_endpoints(text: str, tls: ClientTls = NO_TLS) -> list[Target]:
+def parse_endpoints(text: str, tls: ClientTlsOptions = NO_TLS) -> list[ServerTarget]:
     """Parse a comma-separated list of endpoints. Raises UsageError.
 
     ``https`` and ``unixs`` use TLS, ``http`` and ``unix`` do not. An endpoint without a scheme uses
@@ -265,15 +265,17 @@ def parse_endpoints(text: str, tls: ClientTls = NO_TLS) -> list[Target]:
     """
     targets = []
     for part in filter(None, (one.strip().rstrip("/") for one in text.split(","))):
-        url = part if "://" in part else f"http{'s' if tls.given else ''}://{part}"
-        if HOST_ALONE.fullmatch(url):
-            url = f"{url}:{DEFAULT_PORT}"
+        url = part if "://" in part else f"http{'s' if tls.is_configured else ''}://{part}"
+        if URL_WITHOUT_PORT.fullmatch(url):
+            url = f"{url}:{DEFAULT_CLIENT_PORT}"
         try:
             endpoint = Endpoint.parse("endpoints", url)
         except InvalidSetting:
             flag = "--endpoints: " if has_endpoints_option() else ""
             raise click.UsageError(f"{flag}{part!r} is not http[s]://host:port") from None
-        targets.append(Target(endpoint.address, tls if endpoint.secure else None, endpoint.is_unix))
+        targets.append(
+            ServerTarget(endpoint.address, tls if endpoint.uses_tls else None, endpoint.is_unix)
+        )
     if not targets:
         raise click.UsageError("--endpoints: at least one is needed")
     return targets

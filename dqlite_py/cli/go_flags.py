@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from dqlite_py.config import SETTINGS, UNSERVED, names_of
+from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, flag_aliases
 
-TELLING = {"h": "--help", "help": "--help", "version": "--version"}  # they print and exit
+INFO_FLAGS = {"h": "--help", "help": "--help", "version": "--version"}  # they print and exit
 
 
 class WrongFlag(Exception):
@@ -23,9 +23,9 @@ class WrongFlag(Exception):
 
 def known_flags() -> dict[str, bool]:
     """Return the flag names of all settings, each mapped to whether the flag is boolean."""
-    every = {flag.name: flag.is_switch for flag in UNSERVED}
+    every = {flag.name: flag.is_switch for flag in UNSUPPORTED_FLAGS}
     every.update((setting.name, setting.is_switch) for setting in SETTINGS)
-    return {name: switch for one, switch in every.items() for name in names_of(one)}
+    return {name: switch for one, switch in every.items() for name in flag_aliases(one)}
 
 
 def commands_flags() -> dict[str, bool]:
@@ -39,36 +39,36 @@ def as_options(arguments: Sequence[str], is_switch: Mapping[str, bool]) -> list[
     ``arguments`` is the command line after the subcommand, and ``is_switch`` maps each flag name to
     whether it is boolean. Raises WrongFlag, with etcd's message for a stray argument.
     """
-    found: list[str] = []
+    options: list[str] = []
     rest = list(arguments)
     while rest:
         argument = rest.pop(0)
         body = argument[2:] if argument.startswith("--") else argument[1:]
         if not argument.startswith("-") or not body:
             word = rest[0] if not body and rest else argument
-            raise WrongFlag(f"'{word}' is not a valid flag{_remedy(word, found, is_switch)}")
+            raise WrongFlag(f"'{word}' is not a valid flag{_remedy(word, options, is_switch)}")
         name, equals, value = body.partition("=")
         opposite = name.removeprefix("no-")
         if opposite != name and is_switch.get(opposite) and not equals:
-            found.append(f"--{opposite}=false")
-        elif name in TELLING:
-            found.append(TELLING[name])
+            options.append(f"--{opposite}=false")
+        elif name in INFO_FLAGS:
+            options.append(INFO_FLAGS[name])
         elif name not in is_switch:  # fail now, or its value would be reported as the mistake
             raise WrongFlag(f"No such option '--{name}'.", unknown=f"--{name}")
         elif equals:
-            found.append(f"--{name}={value}")
+            options.append(f"--{name}={value}")
         elif is_switch[name]:
-            found.append(f"--{name}=true")
+            options.append(f"--{name}=true")
         elif rest and not _is_flag(rest[0], is_switch):
-            found.append(f"--{name}={rest.pop(0)}")
+            options.append(f"--{name}={rest.pop(0)}")
         else:
             raise WrongFlag(f"flag needs an argument: --{name}")
-    return found
+    return options
 
 
-def _remedy(word: str, found: Sequence[str], is_switch: Mapping[str, bool]) -> str:
+def _remedy(word: str, options: Sequence[str], is_switch: Mapping[str, bool]) -> str:
     """Return advice for a stray ``word``. ``options`` are the flags that were parsed before it."""
-    name, _, value = found[-1].removeprefix("--").partition("=") if found else ("", "", "")
+    name, _, value = options[-1].removeprefix("--").partition("=") if options else ("", "", "")
     if is_switch.get(name) and word.lower() in ("true", "false"):
         return f"; write --{name}={word}"
     if word.partition("=")[0] in is_switch:
@@ -82,13 +82,13 @@ def _is_flag(word: str, is_switch: Mapping[str, bool]) -> bool:
     """Return whether a word is a known flag, rather than a value with a dash such as -1."""
     name = word.removeprefix("-").removeprefix("-").partition("=")[0]
     return word.startswith("-") and (
-        name in is_switch or name in TELLING or name.removeprefix("no-") in is_switch
+        name in is_switch or name in INFO_FLAGS or name.removeprefix("no-") in is_switch
     )
 
 
 def values(options: Sequence[str]) -> dict[str, str] | None:
     """Convert the result of ``as_options`` to keyword arguments; None for --help or --version."""
-    if not set(options).isdisjoint(TELLING.values()):
+    if not set(options).isdisjoint(INFO_FLAGS.values()):
         return None
     pairs = (option.removeprefix("--").partition("=") for option in options)
     return {name.replace("-", "_"): value for name, _, value in pairs}

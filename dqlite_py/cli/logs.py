@@ -17,10 +17,10 @@ import time
 from collections import deque
 from typing import Any
 
-from dqlite_py.config import ObservingConfig
+from dqlite_py.config import ObservabilityConfig
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.system.escaping import printable
-from dqlite_py.system.log_fields import fields_of, quoted, with_fields
+from dqlite_py.system.log_fields import extra_fields, format_with_fields, quote_value
 
 log = logging.getLogger(__name__)
 
@@ -32,9 +32,9 @@ class LineFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as one line. A traceback is escaped and appended as ``error=``."""
-        parts = [_time_of(record), record.levelname, with_fields(record)]
+        parts = [_time_of(record), record.levelname, format_with_fields(record)]
         if record.exc_info:
-            parts.append(f"error={quoted(self.formatException(record.exc_info))}")
+            parts.append(f"error={quote_value(self.formatException(record.exc_info))}")
         return printable(" ".join(parts), as_json=True)
 
 
@@ -48,7 +48,7 @@ class JsonFormatter(logging.Formatter):
             "ts": _time_of(record),
             "caller": f"{record.name}:{record.lineno}",
             "msg": record.getMessage(),
-            **fields_of(record),
+            **extra_fields(record),
         }
         if record.exc_info:
             fields["stacktrace"] = self.formatException(record.exc_info)
@@ -64,7 +64,7 @@ def _time_of(record: logging.LogRecord) -> str:
     return f"{seconds}.{int(record.msecs):03d}Z"
 
 
-def set_up_logging(observing: ObservingConfig) -> None:
+def set_up_logging(observing: ObservabilityConfig) -> None:
     """Configure the log level, format and outputs from the settings.
 
     Log files are created if needed and appended to. Raises InvalidSetting if one cannot be opened.
@@ -87,16 +87,16 @@ def reopen_logs() -> None:
             log.error("a log file can not be opened anew", extra={"reason": str(error)})
 
 
-def are_logs_read() -> bool:
+def flush_logs() -> bool:
     """Wait briefly for queued log lines to be written, and return whether all were."""
     handlers = _line_handlers()
     for handler in handlers:
         handler.flush()
-    return not any(handler.is_behind for handler in handlers)
+    return not any(handler.has_backlog for handler in handlers)
 
 
-def _line_handlers() -> list[LineHandler]:
-    return [one for one in logging.root.handlers if isinstance(one, LineHandler)]
+def _line_handlers() -> list[NonBlockingLogHandler]:
+    return [one for one in logging.root.handlers if isinstance(one, NonBlockingLogHandler)]
 
 
 def _open_standard_streams() -> None:
@@ -110,22 +110,22 @@ def _open_standard_streams() -> None:
 
 def _handler(place: str) -> logging.Handler:
     if place in {"default", "stderr"}:
-        return LineHandler(STDERR)
+        return NonBlockingLogHandler(STDERR)
     if place == "stdout":
-        return LineHandler(STDOUT)
+        return NonBlockingLogHandler(STDOUT)
     try:
-        return LineHandler(path=place)
+        return NonBlockingLogHandler(path=place)
     except OSError as error:
         raise InvalidSetting(setting="log-outputs", reason=f"{place}: {error.strerror}") from None
 
 
 # --- writing lines --------------------------------------------------------------------------------
-WAITING_MAX_BYTES = 1 << 20
-LAST_WORDS_S = 2.0  # for queued lines when the process ends
+MAX_QUEUED_BYTES = 1 << 20
+FLUSH_TIMEOUT_S = 2.0  # for queued lines when the process ends
 NEW_FILE_MODE = 0o666  # minus the umask, as with open()
 
 
-class LineHandler(logging.Handler):
+class NonBlockingLogHandler(logging.Handler):
     """Writes log lines to a descriptor, or appends them to the file at ``path``.
 
     Neither a write error nor a stalled reader affects the code that logs. Raises OSError if the
@@ -138,11 +138,11 @@ class LineHandler(logging.Handler):
         # logging holds this lock around ``emit``, and reinitializes it after a fork.
         self._changed = threading.Condition(self.lock)
         self._path = path
-        self._descriptor = _appending(path) if path else descriptor
-        self._look()
+        self._descriptor = _open_for_append(path) if path else descriptor
+        self._inspect_descriptor()
         # Each with the number of lines it represents.
-        self._waiting: deque[tuple[bytes, int]] = deque()
-        self._waiting_bytes = 0
+        self._queue: deque[tuple[bytes, int]] = deque()
+        self._queued_bytes = 0
         self._dropped = 0
         self._thread: threading.Thread | None = None
 
@@ -152,40 +152,40 @@ class LineHandler(logging.Handler):
             text = self.format(record)
         except Exception as error:  # a faulty log call; its raw arguments are still useful
             text = f"{record.levelname} {record.msg!r} {record.args!r}: {error!r}"
-        self._make_good()
-        if self._dropped or not self._take(text, 1):
+        self._report_dropped()
+        if self._dropped or not self._write_or_queue(text, 1):
             self._dropped += 1
 
     def flush(self) -> None:
         """Wait until the queue is empty, for at most ``FLUSH_TIMEOUT_S``."""
         with self._changed:
-            self._changed.wait_for(lambda: not self.is_behind, LAST_WORDS_S)
+            self._changed.wait_for(lambda: not self.has_backlog, FLUSH_TIMEOUT_S)
 
     def reopen(self) -> None:
         """Reopen the file after a rotation. On OSError, the old file stays in use."""
         if self._path:
             with self._changed:
-                opened = _appending(self._path)
+                opened = _open_for_append(self._path)
                 os.dup2(opened, self._descriptor, inheritable=False)
                 os.close(opened)
-                self._look()
+                self._inspect_descriptor()
 
     @property
-    def is_behind(self) -> bool:
+    def has_backlog(self) -> bool:
         """Whether lines are queued because the reader is slow."""
         return self._thread is not None and self._thread.is_alive()
 
     # --- under the lock ---------------------------------------------------------------------
-    def _look(self) -> None:
+    def _inspect_descriptor(self) -> None:
         self._is_file = stat.S_ISREG(os.fstat(self._descriptor).st_mode)
         # A terminal can poll as writable and then accept only part of a line.
         self._is_terminal = os.isatty(self._descriptor)
-        self._room = select.poll()
-        self._room.register(self._descriptor, select.POLLOUT)
+        self._writable_poll = select.poll()
+        self._writable_poll.register(self._descriptor, select.POLLOUT)
 
-    def _make_good(self) -> None:
+    def _report_dropped(self) -> None:
         """Log the number of dropped lines, once the queue has capacity again."""
-        if self._dropped and self._waiting_bytes <= WAITING_MAX_BYTES // 2:
+        if self._dropped and self._queued_bytes <= MAX_QUEUED_BYTES // 2:
             record = logging.makeLogRecord(
                 {
                     "name": __name__,
@@ -195,30 +195,32 @@ class LineHandler(logging.Handler):
                     "lines": self._dropped,
                 }
             )
-            if self._take(self.format(record), self._dropped):
+            if self._write_or_queue(self.format(record), self._dropped):
                 self._dropped = 0
 
-    def _take(self, text: str, count: int) -> bool:
+    def _write_or_queue(self, text: str, count: int) -> bool:
         """Write a line or queue it. Return False if it was dropped."""
         line = text.encode("utf-8", "backslashreplace") + b"\n"
-        if not self.is_behind and self._takes_at_once(line):
+        if not self.has_backlog and self._can_write_now(line):
             return self._write(line)
-        if self._waiting_bytes + len(line) > WAITING_MAX_BYTES:
+        if self._queued_bytes + len(line) > MAX_QUEUED_BYTES:
             return False
-        self._waiting.append((line, count))
-        self._waiting_bytes += len(line)
-        if not self.is_behind:
+        self._queue.append((line, count))
+        self._queued_bytes += len(line)
+        if not self.has_backlog:
             # A daemon, because it may block on a reader forever and must not prevent the exit.
-            self._thread = threading.Thread(target=self._catch_up, name="log", daemon=True)
+            self._thread = threading.Thread(target=self._drain_queue, name="log", daemon=True)
             self._thread.start()
         return True
 
-    def _takes_at_once(self, line: bytes) -> bool:
+    def _can_write_now(self, line: bytes) -> bool:
         if self._is_file:
             return True
         if self._is_terminal or len(line) > select.PIPE_BUF:
             return False
-        return bool(self._room.poll(0))  # also true if the reader is gone; the write then fails
+        return bool(
+            self._writable_poll.poll(0)
+        )  # also true if the reader is gone; the write then fails
 
     # --- without the lock -------------------------------------------------------------------------
     def _write(self, line: bytes) -> bool:
@@ -229,30 +231,30 @@ class LineHandler(logging.Handler):
             return False
         return True
 
-    def _catch_up(self) -> None:
+    def _drain_queue(self) -> None:
         """(log thread) Write queued lines until the queue is empty."""
         while True:
             with self._changed:
-                if not self._waiting:
-                    self._make_good()
-                if not self._waiting:
+                if not self._queue:
+                    self._report_dropped()
+                if not self._queue:
                     self._thread = None
                     self._changed.notify_all()
                     return
-                line, count = self._waiting.popleft()
+                line, count = self._queue.popleft()
             is_written = self._write(line)
             with self._changed:
-                self._waiting_bytes -= len(line)
+                self._queued_bytes -= len(line)
                 if not is_written:
-                    self._dropped += count + sum(count for _, count in self._waiting)
-                    self._waiting.clear()
-                    self._waiting_bytes = 0
+                    self._dropped += count + sum(count for _, count in self._queue)
+                    self._queue.clear()
+                    self._queued_bytes = 0
                     self._thread = None
                     self._changed.notify_all()
                     return
 
 
-def _appending(path: str) -> int:
+def _open_for_append(path: str) -> int:
     """Open a file for appending. A named pipe without a reader fails instead of blocking."""
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK
     descriptor = os.open(path, flags, NEW_FILE_MODE)

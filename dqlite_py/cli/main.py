@@ -11,23 +11,23 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from dqlite_py.cli.startup import COMPLETING, collector_spared
+from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE, relaxed_gc
 from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting, StartRefused
 from dqlite_py.system.escaping import escape_controls
 
 STDOUT = 1
-NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EIO}
-EXIT_REFUSED = 1
+OUTPUT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EIO}
+EXIT_FAILURE = 1
 EXIT_USAGE = 2
 
 # See decision 3 in docs/decisions: a member that only caught up may have forgotten a vote.
-AFTER_DAMAGE: Final = (
+CORRUPTION_ADVICE: Final = (
     "if other members have the data, remove this one ('member remove'), empty the data directory "
     "and join again with --server; otherwise put back a copy of the whole directory"
 )
 
 
-def complain(text: str, *, behind: str = "") -> None:
+def print_error(text: str, *, behind: str = "") -> None:
     """Print a one-line error on standard error, if that is open.
 
     This imports nothing, because a server may exit long after an upgrade replaced its files.
@@ -37,12 +37,12 @@ def complain(text: str, *, behind: str = "") -> None:
         print(f"{behind}dqlite-py: {line}", file=sys.stderr, flush=True)
 
 
-def flags_of_server(words: Sequence[str]) -> dict[str, str] | None:
+def parse_server_flags(words: Sequence[str]) -> dict[str, str] | None:
     """Return the flags of a command line that starts a server, or None if click must handle it.
 
     Avoiding click saves a server 1.6 MB of memory and 5 % of its startup time.
     """
-    if words[:1] != ["server"] or COMPLETING in os.environ:
+    if words[:1] != ["server"] or COMPLETION_ENV_VARIABLE in os.environ:
         return None
     from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
 
@@ -57,37 +57,37 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # Otherwise grpcio logs failed connections itself, in addition to our error line.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
-        flags = flags_of_server(sys.argv[1:] if arguments is None else list(arguments))
+        flags = parse_server_flags(sys.argv[1:] if arguments is None else list(arguments))
         if flags is None:
-            from dqlite_py.cli.commands import run
+            from dqlite_py.cli.commands import run_command
 
-            return run(arguments)
-        with collector_spared():
+            return run_command(arguments)
+        with relaxed_gc():
             from dqlite_py.cli.process import run_server
         return run_server(**flags)
     except KeyboardInterrupt:
-        complain("interrupted", behind="\n")  # start a new line after the terminal's ^C
-        return EXIT_REFUSED
+        print_error("interrupted", behind="\n")  # start a new line after the terminal's ^C
+        return EXIT_FAILURE
     except InvalidSetting as error:
-        complain(f"--{error.setting}: {error.reason}")
+        print_error(f"--{error.setting}: {error.reason}")
         return EXIT_USAGE
     except StartRefused as error:
-        complain(f"refused: {error.reason}")
-        return EXIT_REFUSED
+        print_error(f"refused: {error.reason}")
+        return EXIT_FAILURE
     except CorruptFile as error:
-        complain(f"refused: {error.path}: {error.detail}; {AFTER_DAMAGE}")
-        return EXIT_REFUSED
+        print_error(f"refused: {error.path}: {error.detail}; {CORRUPTION_ADVICE}")
+        return EXIT_FAILURE
     except DqliteError as error:
-        complain(str(error))
-        return EXIT_REFUSED
+        print_error(str(error))
+        return EXIT_FAILURE
     except OSError as error:
-        if error.errno not in {*NO_ROOM, errno.EPIPE}:
+        if error.errno not in {*OUTPUT_ERRNOS, errno.EPIPE}:
             raise
         # Python flushes standard output at exit, which would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)
-        if error.errno in NO_ROOM:  # a closed pipe needs no message
-            complain(f"the output can not be written: {error.strerror}")
-        return EXIT_REFUSED
+        if error.errno in OUTPUT_ERRNOS:  # a closed pipe needs no message
+            print_error(f"the output can not be written: {error.strerror}")
+        return EXIT_FAILURE
 
 
 if __name__ == "__main__":

@@ -10,18 +10,18 @@ from typing import Final
 import click
 from click.shell_completion import get_completion_class
 
-from dqlite_py.cli.nearest import GuidedCommand
-from dqlite_py.cli.startup import COMPLETING
+from dqlite_py.cli.nearest import SuggestingCommand
+from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE
 from dqlite_py.version import PRODUCT_VERSION
 
 SHELLS: Final = ("bash", "zsh", "fish")
 # Characters that roff or its fonts would change.
-ESCAPED: Final = str.maketrans(
+ROFF_ESCAPES: Final = str.maketrans(
     {"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "`": r"\(ga", "^": r"\(ha", "~": r"\(ti"}
 )
 
 
-class ManualPage(click.HelpFormatter):
+class RoffFormatter(click.HelpFormatter):
     """Renders a command's ``--help`` text as a man page in roff."""
 
     def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
@@ -54,27 +54,27 @@ class ManualPage(click.HelpFormatter):
 
 def _roff(text: str) -> str:
     """Escape text for roff."""
-    escaped = text.translate(ESCAPED)
+    escaped = text.translate(ROFF_ESCAPES)
     return rf"\&{escaped}" if escaped.startswith(".") else escaped
 
 
-def pages(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
+def render_pages(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
     """Yield the man pages of a command and of all its subcommands. Each begins with its title."""
     ctx = click.Context(command, info_name=name, parent=parent)
     title = ctx.command_path.replace(" ", "-")
-    page = ManualPage()
+    page = RoffFormatter()
     page.write(f'.TH {_roff(title.upper())} 1 "" "dqlite\\-py {PRODUCT_VERSION}"\n')
     page.write(f".SH NAME\n{_roff(title)} \\- {_roff(command.get_short_help_str(limit=200))}\n")
     command.format_help(ctx, page)
     yield page.getvalue()
     if isinstance(command, click.Group):
-        for below in command.list_commands(ctx):
-            found = command.get_command(ctx, below)
-            assert found is not None, below
-            yield from pages(found, below, ctx)
+        for subcommand_name in command.list_commands(ctx):
+            subcommand = command.get_command(ctx, subcommand_name)
+            assert subcommand is not None, subcommand_name
+            yield from render_pages(subcommand, subcommand_name, ctx)
 
 
-@click.command(cls=GuidedCommand)
+@click.command(cls=SuggestingCommand)
 @click.argument(
     "folder", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path)
 )
@@ -82,12 +82,12 @@ def pages(command: click.Command, name: str, parent: click.Context | None) -> It
 def manual(ctx: click.Context, folder: Path) -> None:
     """Write a page for `man` of each command into FOLDER, such as /usr/local/share/man/man1."""
     root = ctx.find_root()
-    for text in pages(root.command, root.info_name or "dqlite-py", None):
+    for text in render_pages(root.command, root.info_name or "dqlite-py", None):
         name = text.split(maxsplit=2)[1].replace(r"\-", "-").lower()
         (folder / f"{name}.1").write_text(text, "utf-8")
 
 
-@click.command(cls=GuidedCommand)
+@click.command(cls=SuggestingCommand)
 @click.argument("shell", type=click.Choice(SHELLS))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
@@ -98,6 +98,8 @@ def completion(ctx: click.Context, shell: str) -> None:
     eval "$(dqlite-py completion zsh)"           in ~/.zshrc, after compinit
     dqlite-py completion fish | source           in ~/.config/fish/config.fish
     """
-    made = get_completion_class(shell)
-    assert made is not None, shell
-    click.echo(made(ctx.find_root().command, {}, "dqlite-py", COMPLETING).source())
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None, shell
+    click.echo(
+        completion_class(ctx.find_root().command, {}, "dqlite-py", COMPLETION_ENV_VARIABLE).source()
+    )

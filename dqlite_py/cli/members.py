@@ -8,25 +8,25 @@ from typing import Any
 
 import click
 
-from dqlite_py.cli.diagnosis import LOOK
+from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE
 from dqlite_py.cli.endpoints import (
     CallRefused,
-    ClientTls,
-    Target,
+    ClientTlsOptions,
+    ServerTarget,
     endpoint_options,
     parse_endpoints,
 )
-from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.output import print_rows, print_table
-from dqlite_py.cli.rpc import call, find_member, told_members
-from dqlite_py.cli.survey import survey
+from dqlite_py.cli.rpc import call_once, fetch_members, find_member
+from dqlite_py.cli.survey import survey_cluster
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.status.findings import Sight, name_of
+from dqlite_py.status.findings import ClusterView, member_name
 from dqlite_py.system.escaping import printable
 
-LINE_COLUMNS = 80
-WORD_COLUMNS = 74  # on an indented line that ends with a backslash
-PEER_URLS = click.option(
+WRAP_COLUMNS = 80
+MAX_WORD_COLUMNS = 74  # on an indented line that ends with a backslash
+PEER_URLS_OPTION = click.option(
     "--peer-urls",
     required=True,
     metavar="URL[,URL]",
@@ -34,48 +34,48 @@ PEER_URLS = click.option(
 )
 
 
-@click.group("member", cls=GuidedGroup)
+@click.group("member", cls=SuggestingGroup)
 def command() -> None:
     """List, add, update, remove and promote members."""
 
 
 @command.command("list")
 @endpoint_options
-def list_command(endpoints: str, tls: ClientTls, output: str) -> None:
+def list_command(endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """List the members of the cluster."""
-    _print(told_members(parse_endpoints(endpoints, tls))[1], output)
+    _print(fetch_members(parse_endpoints(endpoints, tls))[1], output)
 
 
 @command.command("add")
 @click.argument("name")
-@PEER_URLS
+@PEER_URLS_OPTION
 @click.option("--learner", is_flag=True, help="Let it have no vote until `member promote`.")
 @endpoint_options
-def add(
-    name: str, peer_urls: str, learner: bool, endpoints: str, tls: ClientTls, output: str
+def add_command(
+    name: str, peer_urls: str, learner: bool, endpoints: str, tls: ClientTlsOptions, output: str
 ) -> None:
     """Add a member, and print how to start its server.
 
     Not needed for a server that joins by --server URL --token TOKEN: that adds itself.
     """
-    target, members = told_members(parse_endpoints(endpoints, tls))
-    for one in members:
-        if one.name == name:
+    target, members = fetch_members(parse_endpoints(endpoints, tls))
+    for member in members:
+        if member.name == name:
             raise CallRefused(
-                f"{printable(name)} is a member already ({one.ID:x}): choose another name, or "
-                f"`dqlite-py member remove {one.ID:x}` first"
+                f"{printable(name)} is a member already ({member.ID:x}): choose another name, or "
+                f"`dqlite-py member remove {member.ID:x}` first"
             )
     # A change is never retried on another endpoint, because it may have succeeded without a
     # response. So send it to the server that has just responded.
     response = _call_cluster(
         target, rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
     )
-    flags = start_flags(name, response)
+    flags = server_flags_for(name, response)
     if output == "json":
         print_rows([{**member_row(response.member), "name": name, "server_flags": flags}], output)
         return
     click.echo(f"Added {printable(name)} as member {response.member.ID:x}. It is started by\n")
-    click.echo(command_line(flags))
+    click.echo(format_server_command(flags))
     secure = response.member.peerURLs[0].startswith("https")
     own = "certificates and --listen-client-urls" if secure else "--listen-client-urls"
     vote = f"by `dqlite-py member promote {response.member.ID:x}`" if learner else "by itself"
@@ -89,16 +89,18 @@ def add(
 
 @command.command("update")
 @click.argument("member", metavar="ID|NAME")
-@PEER_URLS
+@PEER_URLS_OPTION
 @endpoint_options
-def update(member: str, peer_urls: str, endpoints: str, tls: ClientTls, output: str) -> None:
+def update_command(
+    member: str, peer_urls: str, endpoints: str, tls: ClientTlsOptions, output: str
+) -> None:
     """Tell the others where they reach a member from now on."""
-    target, found = find_member(parse_endpoints(endpoints, tls), member)
+    target, entry = find_member(parse_endpoints(endpoints, tls), member)
     urls = _urls(peer_urls)
-    response = _call_cluster(target, rpc_pb2.MemberUpdateRequest(ID=found.ID, peerURLs=urls))
+    response = _call_cluster(target, rpc_pb2.MemberUpdateRequest(ID=entry.ID, peerURLs=urls))
     _print(response.members, output)
     _explain(
-        f"The others reach {_name(found)} at {','.join(urls)} from now on: its server has to "
+        f"The others reach {_name(entry)} at {','.join(urls)} from now on: its server has to "
         "listen there (--listen-peer-urls).",
         output,
     )
@@ -107,17 +109,17 @@ def update(member: str, peer_urls: str, endpoints: str, tls: ClientTls, output: 
 @command.command("remove")
 @click.argument("member", metavar="ID|NAME")
 @endpoint_options
-def remove(member: str, endpoints: str, tls: ClientTls, output: str) -> None:
+def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Remove a member for good.
 
     Its server stops, and its data directory becomes unusable.
     """
-    target, found = find_member(parse_endpoints(endpoints, tls), member)
-    response = _call_cluster(target, rpc_pb2.MemberRemoveRequest(ID=found.ID))
+    target, entry = find_member(parse_endpoints(endpoints, tls), member)
+    response = _call_cluster(target, rpc_pb2.MemberRemoveRequest(ID=entry.ID))
     _print(response.members, output)
     _explain(
-        f"{_name(found)} is removed: its server stops, and can join again with an empty data "
-        f"directory only. {quorum(response.members)}",
+        f"{_name(entry)} is removed: its server stops, and can join again with an empty data "
+        f"directory only. {describe_fault_tolerance(response.members)}",
         output,
     )
 
@@ -125,25 +127,27 @@ def remove(member: str, endpoints: str, tls: ClientTls, output: str) -> None:
 @command.command("promote")
 @click.argument("member", metavar="ID|NAME")
 @endpoint_options
-def promote(member: str, endpoints: str, tls: ClientTls, output: str) -> None:
+def promote_command(member: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Make a learner a voter.
 
     Members that were added without --learner become voters by themselves once they have caught up.
     """
-    target, found = find_member(parse_endpoints(endpoints, tls), member)
-    response = _call_cluster(target, rpc_pb2.MemberPromoteRequest(ID=found.ID))
+    target, entry = find_member(parse_endpoints(endpoints, tls), member)
+    response = _call_cluster(target, rpc_pb2.MemberPromoteRequest(ID=entry.ID))
     _print(response.members, output)
-    _explain(f"{_name(found)} votes from now on. {quorum(response.members)}", output)
+    _explain(
+        f"{_name(entry)} votes from now on. {describe_fault_tolerance(response.members)}", output
+    )
 
 
-def _call_cluster(target: Target, request: Any) -> Any:
+def _call_cluster(target: ServerTarget, request: Any) -> Any:
     """Send a request to the method of etcd's Cluster service that its type is named after."""
     method = type(request).__name__.removesuffix("Request")
     response_type = getattr(rpc_pb2, f"{method}Response")
-    return call(target, f"/etcdserverpb.Cluster/{method}", request, response_type)
+    return call_once(target, f"/etcdserverpb.Cluster/{method}", request, response_type)
 
 
-def role_in_list(member: rpc_pb2.Member) -> str:
+def membership_role(member: rpc_pb2.Member) -> str:
     """Return ``voter``, ``learner`` or ``witness``. The member list does not show the leader."""
     return "learner" if member.isLearner else "witness" if member.isWitness else "voter"
 
@@ -161,14 +165,14 @@ def member_row(member: rpc_pb2.Member) -> dict[str, Any]:
     }
 
 
-def quorum(members: Sequence[rpc_pb2.Member]) -> str:
+def describe_fault_tolerance(members: Sequence[rpc_pb2.Member]) -> str:
     """Return a sentence that states how many of the voters may fail without losing the quorum."""
     voters = sum(not one.isLearner for one in members)
     spare = (voters - 1) // 2 or "none"
     return f"{voters} voter{'s' * (voters != 1)} now, of which {spare} may be down."
 
 
-def start_flags(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
+def server_flags_for(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
     """Return the flags for a newly added member's server, like the variables etcdctl prints."""
     own = ",".join(added.member.peerURLs)
     everybody = [
@@ -186,21 +190,21 @@ def start_flags(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
     ]
 
 
-def command_line(flags: Sequence[str]) -> str:
+def format_server_command(flags: Sequence[str]) -> str:
     """Return a shell command that starts a server with ``flags``, one flag per line.
 
     A list that is too wide for a terminal continues in the first column, so the shell rejoins it.
     """
     words = []
     for flag in flags:
-        word = shell_word(flag)
-        if len(word) > WORD_COLUMNS:
-            word = ",\\\n".join(map(shell_word, flag.split(",")))
+        word = shell_quote(flag)
+        if len(word) > MAX_WORD_COLUMNS:
+            word = ",\\\n".join(map(shell_quote, flag.split(",")))
         words.append(word)
     return " \\\n    ".join(["dqlite-py server", *words, "--token=TOKEN"])
 
 
-def shell_word(text: str) -> str:
+def shell_quote(text: str) -> str:
     """Quote ``text`` for a shell, and escape characters that a terminal would interpret."""
     if text.isprintable():
         return shlex.quote(text)
@@ -219,7 +223,7 @@ def _name(member: rpc_pb2.Member) -> str:
 def _explain(text: str, output: str) -> None:
     """Print an explanatory paragraph, unless the output is JSON."""
     if output != "json":
-        click.echo(f"\n{click.wrap_text(text, LINE_COLUMNS)}")
+        click.echo(f"\n{click.wrap_text(text, WRAP_COLUMNS)}")
 
 
 def _print(members: Sequence[rpc_pb2.Member], output: str) -> None:
@@ -231,7 +235,7 @@ def _print(members: Sequence[rpc_pb2.Member], output: str) -> None:
             {
                 "name": printable(one.name) or "-",
                 "id": f"{one.ID:x}",
-                "role": role_in_list(one),
+                "role": membership_role(one),
                 "client_urls": list(one.clientURLs) or ("-" if one.isWitness else "not started"),
                 "peer_urls": list(one.peerURLs),
             }
@@ -241,24 +245,26 @@ def _print(members: Sequence[rpc_pb2.Member], output: str) -> None:
 
 
 # --- dqlite-py leader -----------------------------------------------------------------------------
-@click.group("leader", cls=GuidedGroup)
-def leader() -> None:
+@click.group("leader", cls=SuggestingGroup)
+def leader_command() -> None:
     """Move leadership."""
 
 
-@leader.command("move")
+@leader_command.command("move")
 @click.argument("successor", metavar="[ID|NAME]", required=False)
 @endpoint_options
-def move(successor: str | None, endpoints: str, tls: ClientTls, output: str) -> None:
+def move_leader_command(
+    successor: str | None, endpoints: str, tls: ClientTlsOptions, output: str
+) -> None:
     """Make this member the leader; if none is named, the one that has caught up most."""
     targets = parse_endpoints(endpoints, tls)
     wanted = None if successor is None else find_member(targets, successor)[1].ID
-    sight = survey(targets, tls, everybody=True)
-    leading = next((one for one in sight.answers if one.leads), None)
+    view = survey_cluster(targets, tls, all_members=True)
+    leading = next((one for one in view.reports if one.is_leader), None)
     if leading is None:
-        raise CallRefused(f"there is no leader that can be reached: {LOOK}")
-    target = best_successor(sight, leading.member_id) if wanted is None else wanted
-    call(
+        raise CallRefused(f"there is no leader that can be reached: {RUN_STATUS_ADVICE}")
+    target = best_successor(view, leading.member_id) if wanted is None else wanted
+    call_once(
         leading.target,
         "/etcdserverpb.Maintenance/MoveLeader",
         rpc_pb2.MoveLeaderRequest(targetID=target),
@@ -267,16 +273,18 @@ def move(successor: str | None, endpoints: str, tls: ClientTls, output: str) -> 
     if output == "json":
         print_rows([{"from": f"{leading.member_id:x}", "to": f"{target:x}"}], output)
     else:
-        print_table([{"from": name_of(sight, leading.member_id), "to": name_of(sight, target)}])
+        print_table(
+            [{"from": member_name(view, leading.member_id), "to": member_name(view, target)}]
+        )
 
 
-def best_successor(sight: Sight, leader_id: int) -> int:
+def best_successor(view: ClusterView, leader_id: int) -> int:
     """Return the id of the most up-to-date voter except the leader. Raises CallRefused if none."""
     voters = {
         one.member_id: one.status.raftAppliedIndex
-        for one in sight.answers
+        for one in view.reports
         if one.member_id != leader_id and not one.status.isLearner
     }
     if not voters:
-        raise CallRefused(f"no other voter can be reached: {LOOK}")
+        raise CallRefused(f"no other voter can be reached: {RUN_STATUS_ADVICE}")
     return max(voters, key=lambda member_id: voters[member_id])

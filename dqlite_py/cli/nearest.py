@@ -8,11 +8,11 @@ from typing import Final
 
 import click
 
-FEW: Final = 4  # a group with fewer subcommands lists them in the error
-LIKENESS: Final = 0.55  # difflib's ratio; "--tls" and "--cert" are below it
+MAX_LISTED_COMMANDS: Final = 4  # a group with fewer subcommands lists them in the error
+MIN_SIMILARITY: Final = 0.55  # difflib's ratio; "--tls" and "--cert" are below it
 
 # Options that operators know from etcdctl, kubectl and curl.
-OPTIONS: Final = {
+OPTION_ALIASES: Final = {
     "address": "--endpoints",
     "ca": "--cacert",
     "d": "--data-dir",
@@ -32,11 +32,14 @@ OPTIONS: Final = {
     "w": "--output",
     "write-out": "--output",
 }
-SAME: Final = {"--mode": "--output", "--output": "--mode"}  # commands differ in which they have
-BEHIND: Final = frozenset(  # etcdctl also accepts these before the subcommand
+EQUIVALENT_OPTIONS: Final = {
+    "--mode": "--output",
+    "--output": "--mode",
+}  # commands differ in which they have
+SUBCOMMAND_OPTIONS: Final = frozenset(  # etcdctl also accepts these before the subcommand
     ["--cacert", "--cert", "--endpoints", "--insecure-skip-tls-verify", "--key", "--user"]
 )
-SUBCOMMANDS: Final = {
+SUBCOMMAND_ALIASES: Final = {
     "check": "status",
     "create": "save",
     "del": "remove",
@@ -50,7 +53,7 @@ SUBCOMMANDS: Final = {
     "transfer": "move",
     "verify": "status",
 }
-COMMANDS: Final = {
+COMMAND_ALIASES: Final = {
     "add": "member add",
     "backup": "snapshot save",
     "certificate": "",  # suppress the similar but unrelated match
@@ -75,14 +78,14 @@ COMMANDS: Final = {
     "update": "member update",
     "version": "--version",
 }
-SQLITE3S_DOTS: Final = {  # commands of sqlite3's shell, and their equivalents here
+SQLITE3_DOT_ALIASES: Final = {  # commands of sqlite3's shell, and their equivalents here
     ".clone": ".backup",
     ".eqp": ".explain",
     ".indexes": ".schema",
     ".save": ".backup",
     ".separator": ".import",
 }
-ETCDCTLS: Final = frozenset(
+ETCDCTL_COMMANDS: Final = frozenset(
     [
         "alarm",
         "auth",
@@ -103,24 +106,27 @@ ETCDCTLS: Final = frozenset(
 )
 
 
-def nearest(
-    word: str, known: Iterable[str], meant: Mapping[str, str], likeness: float = LIKENESS
+def closest_match(
+    word: str,
+    known: Iterable[str],
+    aliases: Mapping[str, str],
+    min_similarity: float = MIN_SIMILARITY,
 ) -> str:
     """Return the item of ``known`` that ``word`` is an alias or a misspelling of; "" if none."""
     bare = word.lstrip("-").replace("_", "-").lower()
-    names = {one.lstrip("-"): one for one in known}
-    wanted = meant.get(bare, f"--{bare}")
-    for one in (wanted, SAME.get(wanted, wanted)):
-        if one in names.values():
-            return one
+    names = {candidate.lstrip("-"): candidate for candidate in known}
+    wanted = aliases.get(bare, f"--{bare}")
+    for candidate in (wanted, EQUIVALENT_OPTIONS.get(wanted, wanted)):
+        if candidate in names.values():
+            return candidate
     from difflib import get_close_matches  # imported lazily, because typos are rare
 
-    longer = [one for one in names if len(bare) > 1 and one.startswith(bare)]
-    close = longer or get_close_matches(bare, names, n=1, cutoff=likeness)
+    longer = [candidate for candidate in names if len(bare) > 1 and candidate.startswith(bare)]
+    close = longer or get_close_matches(bare, names, n=1, cutoff=min_similarity)
     return names[close[0]] if close else ""
 
 
-class GuidedCommand(click.Command):
+class SuggestingCommand(click.Command):
     """A click command that suggests the closest option when it is given an unknown one.
 
     It also rejects an option whose value is missing, instead of using the next option as the value.
@@ -142,22 +148,22 @@ class GuidedCommand(click.Command):
             written = (one.partition("=")[0] for one in given if one.startswith(error.option_name))
             word = next(written, error.option_name)
             known = [name for one in self.get_params(ctx) for name in one.opts if name[:2] == "--"]
-            found = nearest(word, known, OPTIONS)
-            remedy = f" Did you mean {found}?" if found else ""
+            suggestion = closest_match(word, known, OPTION_ALIASES)
+            remedy = f" Did you mean {suggestion}?" if suggestion else ""
             raise click.UsageError(f"No such option {word}.{remedy}", ctx) from None
 
 
-class GuidedGroup(click.Group):
+class SuggestingGroup(click.Group):
     """A click group that suggests the closest subcommand when it is given an unknown one."""
 
-    command_class = GuidedCommand
+    command_class = SuggestingCommand
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the command line up to the subcommand. Raises click.UsageError."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
-            if error.option_name not in BEHIND:
+            if error.option_name not in SUBCOMMAND_OPTIONS:
                 raise
             command = next((one for one in args if one in self.list_commands(ctx)), "COMMAND")
             example = f"`{ctx.command_path} {command} {error.option_name}`"
@@ -171,13 +177,13 @@ class GuidedGroup(click.Group):
         word = args[0]
         if word.startswith("-") or self.get_command(ctx, word) is not None:
             return super().resolve_command(ctx, args)
-        found = nearest(word, self.list_commands(ctx), SUBCOMMANDS)
+        suggestion = closest_match(word, self.list_commands(ctx), SUBCOMMAND_ALIASES)
         if ctx.parent is None:  # an alias takes precedence over a similar spelling
-            found = COMMANDS.get(word, found)
+            suggestion = COMMAND_ALIASES.get(word, suggestion)
         known = self.list_commands(ctx)
-        remedy = f" There are {', '.join(known)}." if len(known) < FEW else ""
-        if found:
-            remedy = f" Did you mean `{ctx.command_path} {found}`?"
-        if ctx.parent is None and word in ETCDCTLS:
+        remedy = f" There are {', '.join(known)}." if len(known) < MAX_LISTED_COMMANDS else ""
+        if suggestion:
+            remedy = f" Did you mean `{ctx.command_path} {suggestion}`?"
+        if ctx.parent is None and word in ETCDCTL_COMMANDS:
             remedy = f" `etcdctl {word}` works with these servers."
         raise click.UsageError(f"No such command {word!r}.{remedy}", ctx)

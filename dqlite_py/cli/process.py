@@ -18,31 +18,32 @@ from contextlib import nullcontext
 from types import FunctionType
 from typing import Any
 
-from dqlite_py.cli.logs import STDERR, are_logs_read, reopen_logs, set_up_logging
+from dqlite_py.cli.logs import STDERR, flush_logs, reopen_logs, set_up_logging
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, ServerConfig, load, parsing
 from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken, StartRefused
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.loop.throttle import THROTTLE
+from dqlite_py.loop.throttle import TENANT_THROTTLE
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
-from dqlite_py.server.membership import let_witness_join, reset_cluster
-from dqlite_py.server.server import FLUSH_LIMIT_S, Host, Server, run_until
-from dqlite_py.sql.watchdog import is_any_statement_running, watching
+from dqlite_py.server.membership import join_as_witness, reset_cluster
+from dqlite_py.server.server import ARCHIVE_FLUSH_DEADLINE_S, HostProgram, Server
+from dqlite_py.server.server import run_server as run_until
+from dqlite_py.sql.watchdog import is_any_statement_running, run_watchdog
 from dqlite_py.system import memory, open_files
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.event_loop import new_event_loop
-from dqlite_py.system.notify import ServiceManager
+from dqlite_py.system.notify import SystemdNotifier
 from dqlite_py.system.ownership import as_owner_of
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)
 
-EXIT_UNHEARD = 1  # the same code as for any other failure
-YOUNG_THRESHOLD = 10_000  # net allocations between two collections of generation 0
-OLD_THRESHOLD = 10  # collections of generation 1 between two full collections
-STATEMENT_GRACE_S = 0.3  # after the last changes are archived, before the exit is forced
+EXIT_LOG_BLOCKED = 1  # the same code as for any other failure
+GC_YOUNG_THRESHOLD = 10_000  # net allocations between two collections of generation 0
+GC_OLD_THRESHOLD = 10  # collections of generation 1 between two full collections
+STATEMENT_EXIT_GRACE_S = 0.3  # after the last changes are archived, before the exit is forced
 # The event loop releases the GIL for each send and each executor job, and waits this long to get it
 # back from a busy thread. The default of 5 ms, several times per request, would add up.
-SWITCH_INTERVAL_S = 0.001
+GIL_SWITCH_INTERVAL_S = 0.001
 
 
 def run_server(
@@ -55,10 +56,10 @@ def run_server(
     paths = [os.environ.get(prefix + "CONFIG_FILE") for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX)]
     path = next((one for one in (config_file, *paths) if one), None)
     given = {name.replace("_", "-"): value for name, value in flags.items()}
-    in_file = settings_in(path) if path else {}
+    in_file = read_settings_file(path) if path else {}
     config = load(given, os.environ, in_file)
     require_valid_backup_settings(config)
-    if check_config is not None and parsing.switch("check-config", check_config):
+    if check_config is not None and parsing.parse_bool("check-config", check_config):
         from click import echo
 
         for notice in config.notices:
@@ -67,7 +68,7 @@ def run_server(
             echo(f"warning: {fault}", err=True)
         echo("The settings are in order.")
         return 0
-    recovers = config.reset.ends or config.reset.serves or config.join.restore
+    recovers = config.reset.reset_and_exit or config.reset.reset_and_serve or config.join.restore
     with as_owner_of(config.member.data_dir) if recovers else nullcontext():
         return _run(config, given, path, in_file)
 
@@ -76,7 +77,7 @@ def _run(
     config: ServerConfig, given: dict[str, Any], path: str | None, in_file: dict[str, Any]
 ) -> int:
     """Run the server, the witness or the reset. See ``reload_settings`` for the arguments."""
-    set_up_logging(config.observing)
+    set_up_logging(config.observability)
     log.info("dqlite-py", extra={"version": PRODUCT_VERSION, "serves_etcd": SERVER_VERSION})
     # systemd's watchdog kills a hung server with SIGABRT, and this prints where it hung.
     faulthandler.enable(STDERR)
@@ -86,29 +87,29 @@ def _run(
         )
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            if config.reset.ends:
+            if config.reset.reset_and_exit:
                 from click import echo
 
                 for line in runner.run(reset_cluster(config, OsDisk())):
                     echo(line)
                 return 0
             if not config.join.witness:
-                return runner.run(serve(config, lambda: reload(given, path, in_file)))
-            runner.run(let_witness_join(config, OsDisk()))
+                return runner.run(serve(config, lambda: reload_settings(given, path, in_file)))
+            runner.run(join_as_witness(config, OsDisk()))
         from dqlite_py.cli import witness  # imported lazily: a server does not need it
 
-        witness.become(given, in_file)
+        witness.exec_witness(given, in_file)
     except (DqliteError, ExceptionGroup) as error:
-        reason = why_stopped(error)
+        reason = find_stop_reason(error)
         if reason is None:
             raise
         log.debug("stopped", exc_info=error)
-        if not are_logs_read():
-            raise SystemExit(EXIT_UNHEARD) from None  # printing the reason would block forever
+        if not flush_logs():
+            raise SystemExit(EXIT_LOG_BLOCKED) from None  # printing the reason would block forever
         raise reason from None
 
 
-def settings_in(path: str) -> dict[str, Any]:
+def read_settings_file(path: str) -> dict[str, Any]:
     """Return the settings in a configuration file. Raises InvalidSetting."""
     from dqlite_py.config.settings_file import read_config_file  # imported lazily: YAML is slow
 
@@ -120,27 +121,27 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
 
     The result and the errors are those of ``run_until``.
     """
-    _forget_what_imports_need()
+    _free_import_state()
     gc.freeze()  # exclude the imported objects from garbage collection
-    open_files.allow_more()
-    memory.return_large_blocks()
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    process = ServerProcess(config, ServiceManager(os.environ), reload, _spare_the_collector)
-    process.heed_signals()
-    chores = (
-        process.report(),
-        memory.keep_small(),
+    open_files.raise_limit()
+    memory.configure_malloc()
+    sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
+    process = ServerProcess(config, SystemdNotifier(os.environ), reload, _tune_gc_after_start)
+    process.install_signal_handlers()
+    background = (
+        process.notify_systemd_forever(),
+        memory.trim_heap_periodically(),
         _exit_despite_statements(process.stop),
-        THROTTLE.regulate(config.limits.sql_min_cpu_percent / 100, process.etcd_activity),
+        TENANT_THROTTLE.regulate(config.limits.sql_min_cpu_percent / 100, process.etcd_activity),
     )
-    beside = [asyncio.ensure_future(one) for one in chores]
-    for task in beside:
+    tasks = [asyncio.ensure_future(one) for one in background]
+    for task in tasks:
         task.add_done_callback(_log_failure)
     try:
-        with watching(config.limits.sql_memory_bytes, owns_process=True):
+        with run_watchdog(config.limits.sql_memory_bytes, owns_process=True):
             return await run_until(process.stop, config, process.host)
     finally:
-        for task in beside:
+        for task in tasks:
             task.cancel()
 
 
@@ -156,22 +157,22 @@ async def _exit_despite_statements(stop: asyncio.Event) -> None:
     This is as safe as a crash: everything that was acknowledged is in the log.
     """
     await stop.wait()
-    await asyncio.sleep(FLUSH_LIMIT_S + STATEMENT_GRACE_S)
+    await asyncio.sleep(ARCHIVE_FLUSH_DEADLINE_S + STATEMENT_EXIT_GRACE_S)
     if is_any_statement_running():
         log.warning("exiting without waiting for an SQL statement that cannot be interrupted")
-        are_logs_read()
+        flush_logs()
         os._exit(0)
 
 
-def _forget_what_imports_need() -> None:
+def _free_import_state() -> None:
     """Free memory that is unused after imports: function annotations and import caches."""
-    for one in gc.get_objects():
-        if type(one) is FunctionType:
-            del one.__annotations__
+    for tracked in gc.get_objects():
+        if type(tracked) is FunctionType:
+            del tracked.__annotations__
     sys.path_importer_cache.clear()  # a later import rebuilds it
 
 
-def reload(given: Mapping[str, Any], path: str | None, before: Mapping[str, Any]) -> None:
+def reload_settings(given: Mapping[str, Any], path: str | None, before: Mapping[str, Any]) -> None:
     """Handle SIGHUP: reopen the log files, and log which changed settings need a restart.
 
     ``given`` holds the command line's flags, ``path`` is the settings file, if any, and ``before``
@@ -179,7 +180,7 @@ def reload(given: Mapping[str, Any], path: str | None, before: Mapping[str, Any]
     """
     reopen_logs()
     try:
-        now = settings_in(path) if path else {}
+        now = read_settings_file(path) if path else {}
         require_valid_backup_settings(load(given, os.environ, now))
     except InvalidSetting as error:
         wrong = {"setting": error.setting, "reason": error.reason}
@@ -193,26 +194,26 @@ def reload(given: Mapping[str, Any], path: str | None, before: Mapping[str, Any]
     )
 
 
-def _spare_the_collector(_server: Server) -> None:
+def _tune_gc_after_start(_server: Server) -> None:
     """Freeze the objects that startup created, and make garbage collections less frequent."""
     gc.collect()
     gc.freeze()
-    memory.return_free_pages()
+    memory.trim_heap()
     # With 10,000 watch streams a full collection takes 100 ms, and opening them would trigger a
     # dozen. Under load, thousands of request objects are alive at once, and reference counting
     # frees them all without the collector.
     _, middle, _ = gc.get_threshold()
-    gc.set_threshold(YOUNG_THRESHOLD, middle, OLD_THRESHOLD)
+    gc.set_threshold(GC_YOUNG_THRESHOLD, middle, GC_OLD_THRESHOLD)
 
 
-def why_stopped(error: BaseException) -> DqliteError | None:
+def find_stop_reason(error: BaseException) -> DqliteError | None:
     """Return the StartRefused or Fatal error inside ``error``, or None if ``error`` is a bug.
 
     InvariantBroken counts as a bug, so that its traceback is printed.
     """
     if isinstance(error, BaseExceptionGroup):
-        found = [why_stopped(inner) for inner in error.exceptions]
-        return next((one for one in found if one is not None), None)
+        reasons = [find_stop_reason(inner) for inner in error.exceptions]
+        return next((one for one in reasons if one is not None), None)
     if isinstance(error, InvariantBroken) or not isinstance(error, Fatal | StartRefused):
         return None
     return error
@@ -220,10 +221,10 @@ def why_stopped(error: BaseException) -> DqliteError | None:
 
 # --- signals, and notifications to systemd --------------------------------------------------------
 
-REPORT_S = 5.0  # or half of systemd's watchdog timeout, if that is less
+NOTIFY_INTERVAL_S = 5.0  # or half of systemd's watchdog timeout, if that is less
 # Each notification extends the start timeout by this much. Joining, replaying the log and waiting
 # for a quorum may take any time, but a hung server stops notifying.
-EXTENSION_US = 60_000_000
+START_TIMEOUT_EXTENSION_US = 60_000_000
 
 
 class ServerProcess:
@@ -232,48 +233,48 @@ class ServerProcess:
     def __init__(
         self,
         config: ServerConfig,
-        manager: ServiceManager,
+        manager: SystemdNotifier,
         reload: Callable[[], None],
         opened: Callable[[Server], None],
     ) -> None:
         self.stop = asyncio.Event()
-        self.host = Host(self._opened, self._serves)
+        self.host = HostProgram(self._on_opened, self._on_ready)
         self._config = config
         self._manager = manager
         self._reload = reload
-        self._tell_opened = opened
+        self._opened_callback = opened
         self._server: Server | None = None
         self._is_ready = False
         self._had_terminal = os.isatty(0)
 
-    def heed_signals(self) -> None:
+    def install_signal_handlers(self) -> None:
         """Handle SIGTERM, SIGINT and SIGHUP on the running event loop, and ignore SIGUSR1/2."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._asked_to_stop, number)
-        loop.add_signal_handler(signal.SIGHUP, self._asked_to_reload)
+            loop.add_signal_handler(number, self._on_stop_signal, number)
+        loop.add_signal_handler(signal.SIGHUP, self._on_reload_signal)
         for number in (signal.SIGUSR1, signal.SIGUSR2):  # etcd behaviour
             signal.signal(number, signal.SIG_IGN)
 
-    async def report(self) -> None:
+    async def notify_systemd_forever(self) -> None:
         """Send the server's state to systemd periodically, until cancelled.
 
         This runs on the server's event loop, so the watchdog fires if the loop hangs. Each message
         has the full state, so a lost one does no harm.
         """
-        while self._manager.listens:
-            await asyncio.sleep(min(self._manager.watchdog_s / 2, REPORT_S))
-            self._tell()
+        while self._manager.is_enabled:
+            await asyncio.sleep(min(self._manager.watchdog_timeout_s / 2, NOTIFY_INTERVAL_S))
+            self._notify_systemd()
 
-    def _tell(self) -> None:
+    def _notify_systemd(self) -> None:
         state: dict[str, object] = {"STATUS": self._status(), "WATCHDOG": 1}
         if self.stop.is_set():
             state["STOPPING"] = 1
         elif self._is_ready:
             state["READY"] = 1
         else:
-            state["EXTEND_TIMEOUT_USEC"] = EXTENSION_US
-        self._manager.tell(**state)
+            state["EXTEND_TIMEOUT_USEC"] = START_TIMEOUT_EXTENSION_US
+        self._manager.notify(**state)
 
     def _status(self) -> str:
         if self.stop.is_set():
@@ -295,18 +296,18 @@ class ServerProcess:
         """Return a value that changes whenever keys are written, or read from this server."""
         if self._server is None:
             return None
-        keys = self._server.services.keys
+        keys = self._server.services.kv_service
         return keys.revision, keys.range_requests
 
-    def _opened(self, server: Server) -> None:
+    def _on_opened(self, server: Server) -> None:
         self._server = server
-        self._tell_opened(server)
+        self._opened_callback(server)
 
-    def _serves(self) -> None:
+    def _on_ready(self) -> None:
         self._is_ready = True
-        self._tell()
+        self._notify_systemd()
 
-    def _asked_to_stop(self, number: int) -> None:
+    def _on_stop_signal(self, number: int) -> None:
         if self.stop.is_set():
             name = signal.Signals(number).name
             log.warning("asked to stop again: ending at once", extra={"signal": name})
@@ -314,13 +315,13 @@ class ServerProcess:
             signal.raise_signal(number)
         log.info("asked to stop", extra={"signal": signal.Signals(number).name})
         self.stop.set()
-        self._tell()
+        self._notify_systemd()
 
-    def _asked_to_reload(self) -> None:
+    def _on_reload_signal(self) -> None:
         if self._had_terminal and not os.isatty(0):
-            self._asked_to_stop(signal.SIGHUP)  # the terminal was closed
+            self._on_stop_signal(signal.SIGHUP)  # the terminal was closed
             return
         if self._is_ready:
-            self._manager.tell(RELOADING=1, MONOTONIC_USEC=time.monotonic_ns() // 1000)
+            self._manager.notify(RELOADING=1, MONOTONIC_USEC=time.monotonic_ns() // 1000)
         self._reload()
-        self._tell()
+        self._notify_systemd()

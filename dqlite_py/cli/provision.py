@@ -16,24 +16,29 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Final
 
-from dqlite_py.cluster.ca_names import CA_FILE, PENDING_FILE
+from dqlite_py.cluster.ca_names import CA_FILE, CERTIFICATES_PENDING_FILE
 from dqlite_py.cluster.certificates import CertificateDirectory
-from dqlite_py.cluster.enrollment import EnrollmentFailed, Failure
-from dqlite_py.cluster.provisioning import Machine, Provisioner, Role, share_ca_keys
-from dqlite_py.cluster.rotation import load_own
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
+from dqlite_py.cluster.provisioning import (
+    CaRole,
+    CertificateProvisioner,
+    MachineInfo,
+    give_ca_keys_to_server_user,
+)
+from dqlite_py.cluster.rotation import load_current_token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import IDENTITY_FILE, TOKEN_FILE
 from dqlite_py.system.tls.self_signed import replace_files
 
-RETRY_S: Final = 1.0
-JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
-REMEDIES: Final = {
-    Failure.UNREACHABLE: "start that server, or name others as well with --server URL,URL",
-    Failure.WRONG_TOKEN: "`dqlite-py token --data-dir DIR` on a server prints the current token",
-    Failure.UNSUPPORTED: "check the token, and upgrade that server or copy its ca.crt and ca.key",
-    Failure.REFUSED: "correct that on the server, and run this again",
+RETRY_DELAY_S: Final = 1.0
+MAX_JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
+ADVICE_BY_FAILURE: Final = {
+    EnrollmentFailure.UNREACHABLE: "start that server, or name others as well with --server URL,URL",
+    EnrollmentFailure.WRONG_TOKEN: "`dqlite-py token --data-dir DIR` on a server prints the current token",
+    EnrollmentFailure.UNSUPPORTED: "check the token, and upgrade that server or copy its ca.crt and ca.key",
+    EnrollmentFailure.REFUSED: "correct that on the server, and run this again",
 }
 
 
@@ -55,17 +60,17 @@ def _urls(text: str) -> list[str]:
     return [url.strip().rstrip("/") for url in text.split(",") if url.strip()]
 
 
-def _machine(options: argparse.Namespace) -> Machine:
+def _machine(options: argparse.Namespace) -> MachineInfo:
     listed = [entry.partition("=")[::2] for entry in _urls(options.initial_cluster)]
     others = [url for name, url in listed if name != options.name]
     if options.server or options.initial_cluster_state == "existing":
-        role = Role.JOINER
+        role = CaRole.WAITS_FOR_CA
     elif others and not options.can_resume:
-        role = Role.DERIVER
+        role = CaRole.DERIVES_CA_FROM_TOKEN
     else:
         is_first = not others or options.name == min(name for name, _ in listed)
-        role = Role.FOUNDER if is_first else Role.JOINER
-    return Machine(
+        role = CaRole.CREATES_CA if is_first else CaRole.WAITS_FOR_CA
+    return MachineInfo(
         tuple(options.hosts),
         role,
         tuple(_urls(options.server) or others),
@@ -80,30 +85,36 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
     machine = _machine(options)
     owner_uid = pwd.getpwnam(options.owner).pw_uid if options.owner else os.geteuid()
     directory = CertificateDirectory(options.folder, owner_uid)
-    token = load_own(options.data_dir) if machine.has_data else None
-    token = token or Token.parse(read_token(directory.path(TOKEN_FILE)))
-    provisioner = Provisioner(directory, token, machine)
+    token = load_current_token(options.data_dir) if machine.has_data else None
+    token = token or ClusterToken.parse(read_token(directory.path(TOKEN_FILE)))
+    provisioner = CertificateProvisioner(directory, token, machine)
     with directory.locked():
         try:
             provisioner.run()
         except EnrollmentFailed as error:
-            is_new = directory.has(PENDING_FILE) or not directory.has(CA_FILE)
-            can_wait = error.failure is Failure.UNREACHABLE and is_new and not machine.has_data
+            is_new = directory.has_file(CERTIFICATES_PENDING_FILE) or not directory.has_file(
+                CA_FILE
+            )
+            can_wait = (
+                error.failure is EnrollmentFailure.UNREACHABLE and is_new and not machine.has_data
+            )
             if not (may_defer and can_wait):
                 raise
-            replace_files({directory.path(PENDING_FILE): json.dumps(arguments).encode()})
-            provisioner.derive()
+            replace_files(
+                {directory.path(CERTIFICATES_PENDING_FILE): json.dumps(arguments).encode()}
+            )
+            provisioner.install_derived_ca()
             print(f"The certificates will be fetched before the server's first start ({error})")
             return
         if not machine.is_witness:
-            share_ca_keys(directory, owner_uid)
-        directory.remove(PENDING_FILE)
+            give_ca_keys_to_server_user(directory, owner_uid)
+        directory.remove(CERTIFICATES_PENDING_FILE)
 
 
-def _resume(folder: str) -> None:
+def _resume(directory: str) -> None:
     """Retry a deferred provisioning. With --initial-cluster, wait for a server indefinitely."""
     try:
-        with open(os.path.join(folder, PENDING_FILE)) as file:
+        with open(os.path.join(directory, CERTIFICATES_PENDING_FILE)) as file:
             arguments = json.load(file)
     except FileNotFoundError:
         return
@@ -112,14 +123,14 @@ def _resume(folder: str) -> None:
         try:
             _provision(arguments, may_defer=False)
         except EnrollmentFailed as error:
-            if error.failure is not Failure.UNREACHABLE or (
-                is_limited and attempt >= JOIN_ATTEMPTS
+            if error.failure is not EnrollmentFailure.UNREACHABLE or (
+                is_limited and attempt >= MAX_JOIN_ATTEMPTS
             ):
                 raise
             if str(error) != reported:
                 reported = str(error)
                 print(f"Waiting for the cluster's CA: {error}", flush=True)
-            time.sleep(RETRY_S)
+            time.sleep(RETRY_DELAY_S)
         else:
             return
 
@@ -133,7 +144,9 @@ def main(arguments: Sequence[str]) -> str | None:
         else:
             _provision(arguments, may_defer=True)
     except EnrollmentFailed as error:
-        return f"install.sh: cannot get certificates from {error}; {REMEDIES[error.failure]}"
+        return (
+            f"install.sh: cannot get certificates from {error}; {ADVICE_BY_FAILURE[error.failure]}"
+        )
     except InvalidSetting as error:
         return f"install.sh: --{error.setting}: {error.reason}"
     except StartRefused as error:

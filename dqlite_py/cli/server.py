@@ -9,13 +9,20 @@ import click
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
 from dqlite_py.cli.process import run_server
-from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, SETTINGS, UNSERVED, names_of, nearest
+from dqlite_py.config import (
+    ENV_PREFIX,
+    ETCD_ENV_PREFIX,
+    SETTINGS,
+    UNSUPPORTED_FLAGS,
+    flag_aliases,
+    nearest,
+)
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 
-def options() -> list[click.Parameter]:
+def build_options() -> list[click.Parameter]:
     """Return a click option for every flag. Flags without effect are hidden from ``--help``."""
-    found: list[click.Parameter] = [
+    parameters: list[click.Parameter] = [
         click.Option(
             ["--config-file"],
             metavar="FILE",
@@ -36,20 +43,22 @@ def options() -> list[click.Parameter]:
         ),
     ]
     for setting in SETTINGS:
-        text = setting.summary
+        text = setting.help_text
         if setting.default not in ("", None) and "[default" not in text:
             default = "true" if setting.default is True else setting.default or "false"
             text += f" [default: {default}]"
         metavar = "[=BOOL]" if setting.is_switch else "SECRET" if setting.is_secret else "VALUE"
-        for name in names_of(setting.name):
+        for name in flag_aliases(setting.name):
             shown = name == setting.name
-            found.append(click.Option([f"--{name}"], metavar=metavar, help=text, hidden=not shown))
+            parameters.append(
+                click.Option([f"--{name}"], metavar=metavar, help=text, hidden=not shown)
+            )
     served = {setting.name for setting in SETTINGS}
-    others = [flag.name for flag in UNSERVED if flag.name not in served]
-    found += [
-        click.Option([f"--{name}"], hidden=True) for other in others for name in names_of(other)
+    others = [flag.name for flag in UNSUPPORTED_FLAGS if flag.name not in served]
+    parameters += [
+        click.Option([f"--{name}"], hidden=True) for other in others for name in flag_aliases(other)
     ]
-    return found
+    return parameters
 
 
 def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) -> None:
@@ -72,7 +81,7 @@ class ServerCommand(click.Command):
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the click options, building them on first use."""
-        self.params = self.params or options()
+        self.params = self.params or build_options()
         return super().get_params(ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -83,17 +92,17 @@ class ServerCommand(click.Command):
         """
         known = commands_flags()
         try:
-            found = as_options(args, known)
+            normalized = as_options(args, known)
         except WrongFlag as wrong:
             if not wrong.unknown:
                 raise click.UsageError(str(wrong)) from None
-            meant = nearest(wrong.unknown, (f"--{name}" for name in known))
+            suggestion = nearest(wrong.unknown, (f"--{name}" for name in known))
             raise click.NoSuchOption(
-                wrong.unknown, possibilities=[meant] if meant else None, ctx=ctx
+                wrong.unknown, possibilities=[suggestion] if suggestion else None, ctx=ctx
             ) from None
-        given = values(found)
+        given = values(normalized)
         if given is None or ctx.resilient_parsing:
-            return super().parse_args(ctx, found)
+            return super().parse_args(ctx, normalized)
         ctx.params.update(given)
         return []
 

@@ -12,19 +12,19 @@ import click
 
 import dqlite_py
 from dqlite_py.cli.go_flags import known_flags
-from dqlite_py.cli.nearest import GuidedGroup, nearest
-from dqlite_py.cli.snapshot_options import REVISION, TIMELINE, UNTIL
+from dqlite_py.cli.nearest import SuggestingGroup, closest_match
+from dqlite_py.cli.snapshot_options import REVISION_OPTION, TIMELINE_OPTION, UNTIL_OPTION
 
 # install.sh is at the root of a checkout, or inside the installed package.
 _PACKAGE = Path(dqlite_py.__file__).parent
-_OF_CHECKOUT = _PACKAGE.parent / "install.sh"
-_INSTALLED = _PACKAGE / "install.sh"
-_USUAL = "/opt/dqlite-py"  # where install.sh puts the program
+_CHECKOUT_SCRIPT = _PACKAGE.parent / "install.sh"
+_INSTALLED_SCRIPT = _PACKAGE / "install.sh"
+_DEFAULT_PREFIX = "/opt/dqlite-py"  # where install.sh puts the program
 
 # Flags of install.sh, and flags of the server that are not settings.
 _OWN_FLAGS = ("--address", "--config-file", "--dry-run", "--help", "--source", "--tls-san")
 # Subcommands that users may expect here, and the programs that provide them.
-_ELSEWHERE = {
+_EXTERNAL_COMMANDS = {
     "remove": "dqlite-py-uninstall.sh",
     "uninstall": "dqlite-py-uninstall.sh",
     "logs": "journalctl -u dqlite-py",
@@ -32,12 +32,12 @@ _ELSEWHERE = {
 }
 
 
-class _Service(GuidedGroup):
+class _Service(SuggestingGroup):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] in _ELSEWHERE:
-            raise click.UsageError(f"That is what `{_ELSEWHERE[args[0]]}` does.", ctx)
+        if args[0] in _EXTERNAL_COMMANDS:
+            raise click.UsageError(f"That is what `{_EXTERNAL_COMMANDS[args[0]]}` does.", ctx)
         return super().resolve_command(ctx, args)
 
 
@@ -56,11 +56,11 @@ def install(words: tuple[str, ...]) -> None:
     """
     _require_known(words)
     environment = {"INSTALL_DQLITE_PY_AS": "dqlite-py service install", **os.environ}
-    script = _OF_CHECKOUT
+    script = _CHECKOUT_SCRIPT
     if not script.exists():
-        script = _INSTALLED
+        script = _INSTALLED_SCRIPT
         if not environment.get("INSTALL_DQLITE_PY_SOURCE"):  # the single-file build sets this
-            if sys.prefix == sys.base_prefix != _USUAL:
+            if sys.prefix == sys.base_prefix != _DEFAULT_PREFIX:
                 raise click.ClickException(
                     "the service needs a virtual environment that nothing else changes: python3 -m"
                     " venv /opt/dqlite-py, then install dqlite_py with /opt/dqlite-py/bin/pip"
@@ -88,14 +88,14 @@ def reset(**options: str | None) -> None:
     """
     from dqlite_py.cli import service_recovery  # it imports the whole server
 
-    service_recovery.reset(_as_flags(options))
+    service_recovery.reset_service(_as_flags(options))
 
 
 @command.command()
 @click.argument("path")
-@UNTIL
-@REVISION
-@TIMELINE
+@UNTIL_OPTION
+@REVISION_OPTION
+@TIMELINE_OPTION
 @click.option("--identity", metavar="FILE", help="The age private key of encrypted backups.")
 @click.option(
     "--bump-revision",
@@ -128,7 +128,9 @@ def restore(
     options["restore_identity"] = identity and _existing(identity)
     options["mark_compacted"] = options["bump_revision"] and "true"
     source = _existing(path) if is_local else path
-    service_recovery.reset(_as_flags(options), source, reads_any_file=is_local or bool(identity))
+    service_recovery.reset_service(
+        _as_flags(options), source, reads_any_file=is_local or bool(identity)
+    )
 
 
 @command.command()
@@ -142,7 +144,7 @@ def rejoin(server: str) -> None:
     """Join a cluster that was reset or restored, keeping the current data aside. Needs root."""
     from dqlite_py.cli import service_recovery  # it imports the whole server
 
-    service_recovery.rejoin(server)
+    service_recovery.rejoin_service(server)
 
 
 def _as_flags(options: Mapping[str, str | None]) -> list[str]:
@@ -165,6 +167,6 @@ def _require_known(words: tuple[str, ...]) -> None:
     for word in words:
         name = word.partition("=")[0].replace("--no-", "--")
         if name.startswith("--") and name not in known:
-            found = nearest(name, known, {})
-            remedy = f" Did you mean {found}?" if found else ""
+            suggestion = closest_match(name, known, {})
+            remedy = f" Did you mean {suggestion}?" if suggestion else ""
             raise click.UsageError(f"No such option {name}.{remedy}")

@@ -20,18 +20,24 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.process import settings_in
-from dqlite_py.cli.service_unit import SERVICE, Unit, is_running, read_unit, systemctl
-from dqlite_py.cluster.joiner import cluster_id_at
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cli.process import read_settings_file
+from dqlite_py.cli.service_unit import (
+    SERVICE_NAME,
+    SystemdUnit,
+    is_service_running,
+    read_unit,
+    systemctl,
+)
+from dqlite_py.cluster.joiner import fetch_cluster_id
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, Endpoint, ServerConfig, load
 from dqlite_py.errors import CorruptFile, DiskFailed, StartRefused
 from dqlite_py.journal.datadir import IDENTITY_FILE, LOCK_FILE, RESET_FLAG_FILE, TOKEN_FILE, DataDir
-from dqlite_py.server.tls import joining_files
+from dqlite_py.server.tls import join_tls_files
 from dqlite_py.system.disk import OsDisk, atomic_write
 from dqlite_py.system.ownership import as_owner_of
 
-SAVED_FLAGS: Final = Path("/etc/dqlite-py/flags")  # install.sh reuses these for an upgrade
+SAVED_FLAGS_PATH: Final = Path("/etc/dqlite-py/flags")  # install.sh reuses these for an upgrade
 _LOCK: Final = "/run/dqlite-py-recovery.lock"
 _PARTIAL: Final = "before-rejoin.partial"
 # Flags that a unit may still have from the cluster's first start or an earlier recovery.
@@ -39,7 +45,7 @@ _ONE_TIME: Final = "restore(-[a-z]+)?|bump-revision|mark-compacted|force-new-clu
 _ROLE: Final = f"cluster-init|server|{_ONE_TIME}"
 
 
-def reset(flags: Sequence[str], source: str = "", *, reads_any_file: bool = False) -> None:
+def reset_service(flags: Sequence[str], source: str = "", *, reads_any_file: bool = False) -> None:
     """Make this server a cluster of its own, with the data of the backup ``source`` if given.
 
     ``flags`` are added to the server's. Raises StartRefused, InvalidSetting, and click's Exit
@@ -49,14 +55,14 @@ def reset(flags: Sequence[str], source: str = "", *, reads_any_file: bool = Fals
         unit = read_unit()
         kept = _without(_ONE_TIME, unit.flags)
         config = _settings(unit, kept)
-        words = [*unit.as_user(reads_any_file=reads_any_file), *unit.program, *kept]
+        words = [*unit.setpriv_prefix(reads_any_file=reads_any_file), *unit.program, *kept]
         words += ["--cluster-reset", *flags]
         if source:
             words.append(f"--cluster-reset-restore-path={source}")
         environment = _with_own_credentials(unit.environment)
         _run([*words, "--check-config"], environment, lock)
         is_done = not source and Path(config.member.data_dir, RESET_FLAG_FILE).exists()
-        if is_done and not is_running():
+        if is_done and not is_service_running():
             click.echo("An earlier attempt has already reset the cluster.")
         else:
             with _stopped():
@@ -68,7 +74,7 @@ def reset(flags: Sequence[str], source: str = "", *, reads_any_file: bool = Fals
     click.echo(f"On each other server and witness, run: dqlite-py service rejoin --server {url}")
 
 
-def rejoin(server: str) -> None:
+def rejoin_service(server: str) -> None:
     """Set this member's data aside and join the cluster at the client URLs ``server``.
 
     Empty ``server`` stands for the URLs in the service's settings. Raises as ``reset`` does.
@@ -106,31 +112,31 @@ def _exclusive() -> Iterator[int]:
 @contextmanager
 def _stopped() -> Iterator[None]:
     """Stop the service. After a failure, start it again if it was running."""
-    was_running = is_running()
+    was_running = is_service_running()
     try:
-        systemctl("stop", SERVICE)
+        systemctl("stop", SERVICE_NAME)
         yield
     except KeyboardInterrupt:
-        click.echo(f"{SERVICE} is stopped. Repeat the command to complete it.", err=True)
+        click.echo(f"{SERVICE_NAME} is stopped. Repeat the command to complete it.", err=True)
         raise
     except Exception:
         if was_running:
-            systemctl("start", "--no-block", SERVICE)  # it may never get a quorum
+            systemctl("start", "--no-block", SERVICE_NAME)  # it may never get a quorum
         state = "was started again" if was_running else "remains stopped"
-        click.echo(f"{SERVICE} {state}.", err=True)
+        click.echo(f"{SERVICE_NAME} {state}.", err=True)
         raise
 
 
 def _start() -> None:
-    click.echo(f"Starting {SERVICE}; `journalctl -fu dqlite-py` shows its progress.")
+    click.echo(f"Starting {SERVICE_NAME}; `journalctl -fu dqlite-py` shows its progress.")
     try:
-        systemctl("start", SERVICE)
+        systemctl("start", SERVICE_NAME)
     except StartRefused as error:
         raise click.ClickException(
-            f"{SERVICE} did not become ready, and systemd keeps retrying; "
+            f"{SERVICE_NAME} did not become ready, and systemd keeps retrying; "
             "`journalctl -u dqlite-py` shows why"
         ) from error
-    click.echo(f"{SERVICE} is ready.")
+    click.echo(f"{SERVICE_NAME} is ready.")
 
 
 def _run(words: Sequence[str], environment: Mapping[str, str], lock: int) -> str:
@@ -163,28 +169,28 @@ def _without(names: str, flags: Sequence[str]) -> list[str]:
     return [flag for flag in flags if not re.match(rf'\s*"?--({names})(=|\s|$)', flag)]
 
 
-def _settings_file(unit: Unit) -> str:
+def _settings_file(unit: SystemdUnit) -> str:
     given = [flag.partition("=")[2] for flag in unit.flags if flag.startswith("--config-file=")]
     names = (f"{prefix}CONFIG_FILE" for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX))
     return next(filter(None, [*given[-1:], *map(unit.environment.get, names)]), "")
 
 
-def _settings(unit: Unit, flags: Sequence[str]) -> ServerConfig:
+def _settings(unit: SystemdUnit, flags: Sequence[str]) -> ServerConfig:
     """Enter the unit's working directory, and return its settings with ``flags`` as its flags."""
-    os.chdir(unit.directory)
+    os.chdir(unit.working_directory)
     given = dict(flag.removeprefix("--").partition("=")[::2] for flag in flags)
     path = _settings_file(unit)
-    return load(given, unit.environment, settings_in(path) if path else {})
+    return load(given, unit.environment, read_settings_file(path) if path else {})
 
 
-def _is_generated(unit: Unit) -> bool:
+def _is_generated(unit: SystemdUnit) -> bool:
     """Return whether the unit takes its settings from the command line that install.sh wrote."""
-    commands = re.findall(r"^\s*ExecStart\s*=.*", systemctl("cat", SERVICE), re.MULTILINE)
+    commands = re.findall(r"^\s*ExecStart\s*=.*", systemctl("cat", SERVICE_NAME), re.MULTILINE)
     is_original = len(commands) == 1 and commands[0].endswith(" server \\")
-    return is_original and SAVED_FLAGS.exists() and not _settings_file(unit)
+    return is_original and SAVED_FLAGS_PATH.exists() and not _settings_file(unit)
 
 
-def _joining_settings(unit: Unit, server: str) -> ServerConfig:
+def _joining_settings(unit: SystemdUnit, server: str) -> ServerConfig:
     """Return the settings with which the service will join, or refuse if it would not join."""
     is_generated = _is_generated(unit)
     if server and is_generated:
@@ -196,7 +202,7 @@ def _joining_settings(unit: Unit, server: str) -> ServerConfig:
     if is_generated:
         raise StartRefused(reason="name the server that was reset or restored with --server URL")
     raise StartRefused(
-        reason=f"in {_settings_file(unit) or 'the ExecStart= of ' + SERVICE}, set `server` to "
+        reason=f"in {_settings_file(unit) or 'the ExecStart= of ' + SERVICE_NAME}, set `server` to "
         f"{server or 'the URL of the recovered server'} and remove `cluster-init`; then repeat "
         "this command"
     )
@@ -206,11 +212,11 @@ def _require_other_cluster(config: ServerConfig) -> None:
     """Refuse unless the server to join runs, has this token, and belongs to another cluster."""
     if not config.join.token:
         raise StartRefused(reason="joining needs the cluster's token; set `token-file`")
-    token, files = Token.parse(config.join.token), joining_files(config.security)
-    cluster_id = asyncio.run(cluster_id_at(config.join.server, token, files))
+    token, files = ClusterToken.parse(config.join.token), join_tls_files(config.security)
+    cluster_id = asyncio.run(fetch_cluster_id(config.join.server, token, files))
     unlocked = DataDir(OsDisk(), config.member.data_dir, release=lambda: None)  # it may be in use
     try:
-        document = unlocked.load_document(IDENTITY_FILE)
+        document = unlocked.load_state_file(IDENTITY_FILE)
     except CorruptFile:
         return  # a member without a readable identity can only join again
     if document is not None and document.get("cluster_id") == f"{cluster_id:016x}":
@@ -221,13 +227,13 @@ def _require_other_cluster(config: ServerConfig) -> None:
         )
 
 
-def _make_joiner(unit: Unit, config: ServerConfig) -> None:
+def _make_joiner(unit: SystemdUnit, config: ServerConfig) -> None:
     """Replace the role in the saved flags and in the unit by --server."""
     role = f"--server={','.join(config.join.server)}"
-    saved = [role, *_without(_ROLE, SAVED_FLAGS.read_text().splitlines())]
+    saved = [role, *_without(_ROLE, SAVED_FLAGS_PATH.read_text().splitlines())]
     if saved == _without("address", saved):  # install.sh would derive another from the new role
         saved.append(f"--address={Endpoint.parse('', config.member.advertise_peer_urls[0]).host}")
-    _replace(SAVED_FLAGS, saved)
+    _replace(SAVED_FLAGS_PATH, saved)
     lines = _without(_ROLE, unit.path.read_text().splitlines())
     command = next(number for number, line in enumerate(lines) if line.startswith("ExecStart="))
     lines.insert(command + 1, f'    "{role.replace("%", "%%")}" \\')

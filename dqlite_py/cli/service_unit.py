@@ -16,7 +16,7 @@ from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags
 from dqlite_py.errors import StartRefused
 from dqlite_py.records import dataclass
 
-SERVICE: Final = "dqlite-py.service"
+SERVICE_NAME: Final = "dqlite-py.service"
 _PROPERTIES: Final = (
     "Environment,EnvironmentFiles,FragmentPath,Group,SupplementaryGroups,User,WorkingDirectory"
 )
@@ -29,18 +29,18 @@ _ASSIGNMENT: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Unit:
+class SystemdUnit:
     """The command line, environment and user of the installed unit, with drop-ins applied."""
 
     path: Path  # the main unit file
     program: Sequence[str]  # the command line up to and including "server"
     flags: Sequence[str]  # each as --name=value
     environment: Mapping[str, str]
-    directory: str
+    working_directory: str
     user: pwd.struct_passwd
     groups: Sequence[int]  # the primary group first
 
-    def as_user(self, *, reads_any_file: bool) -> list[str]:
+    def setpriv_prefix(self, *, reads_any_file: bool) -> list[str]:
         """Return the command prefix that runs a program as the service's user."""
         if self.user.pw_uid == 0:
             return []
@@ -65,19 +65,19 @@ def systemctl(*words: str) -> str:
     return done.stdout
 
 
-def is_running() -> bool:
+def is_service_running() -> bool:
     """Return whether systemd is running the server or is trying to start it."""
-    return systemctl("show", "--property=ActiveState", "--value", SERVICE).strip() in _RUNNING
+    return systemctl("show", "--property=ActiveState", "--value", SERVICE_NAME).strip() in _RUNNING
 
 
-def read_unit() -> Unit:
+def read_unit() -> SystemdUnit:
     """Return the installed unit; raise StartRefused if there is none, or it runs no server."""
-    lines = systemctl("show", f"--property={_PROPERTIES}", SERVICE).splitlines()
+    lines = systemctl("show", f"--property={_PROPERTIES}", SERVICE_NAME).splitlines()
     pairs = [line.partition("=")[::2] for line in lines]
     shown = dict(pairs)
     if not shown.get("FragmentPath"):
         raise StartRefused(
-            reason=f"{SERVICE} is not installed. To start a new machine from a backup, run "
+            reason=f"{SERVICE_NAME} is not installed. To start a new machine from a backup, run "
             "`dqlite-py service install --cluster-init --restore PATH`"
         )
     user = pwd.getpwuid(_id_of(shown["User"] or "0", is_group=False))
@@ -88,12 +88,14 @@ def read_unit() -> Unit:
         path = Path(value.rpartition(" (ignore_errors=")[0])
         if key == "EnvironmentFiles" and path.is_file():
             environment |= parse_environment(path.read_text())
-    program, flags = _split(start_command(systemctl("cat", SERVICE), environment))
+    program, flags = _split(parse_exec_start(systemctl("cat", SERVICE_NAME), environment))
     primary = _id_of(shown["Group"], is_group=True) if shown["Group"] else user.pw_gid
     groups = [primary, *os.getgrouplist(user.pw_name, primary)]
     groups += [_id_of(name, is_group=True) for name in shown["SupplementaryGroups"].split()]
     directory = shown["WorkingDirectory"].lstrip("!-").replace("~", user.pw_dir) or "/"
-    return Unit(Path(shown["FragmentPath"]), program, flags, environment, directory, user, groups)
+    return SystemdUnit(
+        Path(shown["FragmentPath"]), program, flags, environment, directory, user, groups
+    )
 
 
 def _id_of(name: str, *, is_group: bool) -> int:
@@ -102,21 +104,21 @@ def _id_of(name: str, *, is_group: bool) -> int:
     try:
         return grp.getgrnam(name).gr_gid if is_group else pwd.getpwnam(name).pw_uid
     except KeyError:
-        raise StartRefused(reason=f"{SERVICE} runs as {name}, which does not exist") from None
+        raise StartRefused(reason=f"{SERVICE_NAME} runs as {name}, which does not exist") from None
 
 
 def _split(words: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
     """Return the program and the normalized flags of a server's command line."""
     if "server" not in words:
-        raise StartRefused(reason=f"ExecStart= of {SERVICE} does not run `dqlite-py server`")
+        raise StartRefused(reason=f"ExecStart= of {SERVICE_NAME} does not run `dqlite-py server`")
     first_flag = words.index("server") + 1
     try:
         return words[:first_flag], as_options(words[first_flag:], commands_flags())
     except WrongFlag as error:
-        raise StartRefused(reason=f"ExecStart= of {SERVICE} is invalid: {error}") from None
+        raise StartRefused(reason=f"ExecStart= of {SERVICE_NAME} is invalid: {error}") from None
 
 
-def start_command(unit_text: str, environment: Mapping[str, str]) -> list[str]:
+def parse_exec_start(unit_text: str, environment: Mapping[str, str]) -> list[str]:
     """Return the arguments of the last ExecStart=, as systemd passes them to the program.
 
     Raises StartRefused for a specifier such as %H, whose value only systemd knows.
@@ -125,7 +127,7 @@ def start_command(unit_text: str, environment: Mapping[str, str]) -> list[str]:
     line = ["", *re.findall(r"^[ \t]*ExecStart[ \t]*=(.*)", text, re.MULTILINE)][-1]
     if "%" in line.replace("%%", ""):
         raise StartRefused(
-            reason=f"ExecStart= of {SERVICE} contains a % specifier; replace it with its value"
+            reason=f"ExecStart= of {SERVICE_NAME} contains a % specifier; replace it with its value"
         )
 
     def expand(match: re.Match[str]) -> str:

@@ -14,33 +14,45 @@ import click
 from click.core import ParameterSource
 
 from dqlite_py.backup import archive, encryption, folder, retention, storage
-from dqlite_py.backup.archive import Archive, Manifest, Origin, SnapshotRefused, Summary
-from dqlite_py.backup.encryption import NO_IDENTITIES, Identities, Recipients
-from dqlite_py.backup.inventory import Inventory, Lister, Snapshot, Unreadable, format_time
-from dqlite_py.backup.retention import Policy
-from dqlite_py.backup.rewind import snapshot_at
-from dqlite_py.backup.targets import Target as RecoveryTarget
+from dqlite_py.backup.archive import (
+    SnapshotFileReader,
+    SnapshotManifest,
+    SnapshotOrigin,
+    SnapshotRefused,
+    SnapshotSummary,
+)
+from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, AgeRecipients
+from dqlite_py.backup.inventory import (
+    BackupInventory,
+    BackupLister,
+    ListedSnapshot,
+    UnreadableSnapshot,
+    format_time,
+)
+from dqlite_py.backup.retention import RetentionPolicy
+from dqlite_py.backup.rewind import write_snapshot_at
+from dqlite_py.backup.targets import RecoveryTarget as RecoveryTarget
 from dqlite_py.backup.targets import choose_timeline
-from dqlite_py.backup.verify import verify as verify_backups
+from dqlite_py.backup.verify import verify_backups as verify_backups
 from dqlite_py.cli.endpoints import (
     CallRefused,
-    ClientTls,
-    Target,
+    ClientTlsOptions,
+    ServerTarget,
     endpoint_options,
     parse_endpoints,
 )
-from dqlite_py.cli.nearest import GuidedGroup
+from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.output import print_rows, print_table
-from dqlite_py.cli.rpc import Conversation
+from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.cli.snapshot_options import (
-    FOLDER,
-    IDENTITY,
-    OUTPUT,
-    RECIPIENT,
-    REVISION,
-    TIMELINE,
-    UNTIL,
-    place_of,
+    DIRECTORY_OPTION,
+    IDENTITY_OPTION,
+    OUTPUT_OPTION,
+    RECIPIENT_OPTION,
+    REVISION_OPTION,
+    TIMELINE_OPTION,
+    UNTIL_OPTION,
+    resolve_snapshot_path,
     warn,
 )
 from dqlite_py.cli.snapshot_restore import restore_command
@@ -48,18 +60,20 @@ from dqlite_py.config import parsing
 from dqlite_py.pb import admin_pb2
 from dqlite_py.system.escaping import printable
 
-ON_DEMAND: Final = "on-demand"  # k3s's name for a snapshot that no schedule saved
-OFFLINE: Final = "offline"  # replaces the member name in the file name of an offline snapshot
-SNAPSHOT: Final = "/dqlite.v1.Admin/Snapshot"
-RETENTION: Final = 5
-TOLD_EVERY_S: Final = 0.2
+ON_DEMAND_PREFIX: Final = "on-demand"  # k3s's name for a snapshot that no schedule saved
+OFFLINE_MEMBER_NAME: Final = (
+    "offline"  # replaces the member name in the file name of an offline snapshot
+)
+SNAPSHOT_METHOD: Final = "/dqlite.v1.Admin/Snapshot"
+DEFAULT_RETENTION: Final = 5
+PROGRESS_INTERVAL_S: Final = 0.2
 _OPTIONAL_COLUMNS: Final = ("stale", "encrypted", "problem")  # in a table, only if a row has one
 _INDEX_COLUMNS: Final = ("branch_index", "first_index", "last_index")
 
-Row = dict[str, Any]
+OutputRow = dict[str, Any]
 
 
-@click.group("snapshot", cls=GuidedGroup)
+@click.group("snapshot", cls=SuggestingGroup)
 def command() -> None:
     """Back up and restore a whole cluster."""
 
@@ -70,21 +84,23 @@ command.add_command(restore_command)
 # --- saving ---------------------------------------------------------------------------------------
 @command.command("save")
 @click.argument("path", required=False)
-@click.option("--name", default=ON_DEMAND, show_default=True, help="The prefix of the file name.")
+@click.option(
+    "--name", default=ON_DEMAND_PREFIX, show_default=True, help="The prefix of the file name."
+)
 @click.option(
     "--data-dir", default="", metavar="DIR", help="Read the data of a stopped server instead."
 )
-@FOLDER
-@RECIPIENT
+@DIRECTORY_OPTION
+@RECIPIENT_OPTION
 @endpoint_options
-def save(
+def save_command(
     path: str | None,
     name: str,
     data_dir: str,
     directory: str,
-    recipients: Recipients,
+    recipients: AgeRecipients,
     endpoints: str,
-    tls: ClientTls,
+    tls: ClientTlsOptions,
     output: str,
 ) -> None:
     """Save all databases as they are at one moment, and verify the file.
@@ -101,7 +117,7 @@ def save(
         )
     _require_writable(path or directory, recipients)
     if data_dir:
-        path = path or _new_path(directory, name, OFFLINE, recipients)
+        path = path or _new_path(directory, name, OFFLINE_MEMBER_NAME, recipients)
         _print_written(path, _save_offline(data_dir, path, recipients), recipients, output)
         return
     refused: CallRefused | None = None
@@ -117,15 +133,15 @@ def save(
     raise refused
 
 
-def _require_writable(path: str, recipients: Recipients) -> None:
-    storage.require_usable(path)
-    if path.endswith(encryption.SUFFIX) and not recipients:
+def _require_writable(path: str, recipients: AgeRecipients) -> None:
+    storage.require_usable_location(path)
+    if path.endswith(encryption.ENCRYPTED_SUFFIX) and not recipients:
         raise click.UsageError(
             f"{path} would not be encrypted: pass --recipient, or use a name without .age"
         )
 
 
-def _save_offline(data_dir: str, path: str, recipients: Recipients) -> Manifest:
+def _save_offline(data_dir: str, path: str, recipients: AgeRecipients) -> SnapshotManifest:
     from dqlite_py.backup import offline  # imported lazily, because it loads most of the server
     from dqlite_py.version import PRODUCT_VERSION
 
@@ -135,27 +151,27 @@ def _save_offline(data_dir: str, path: str, recipients: Recipients) -> Manifest:
             raise click.UsageError(
                 f"--{option} cannot be used with --data-dir, which needs no server"
             )
-    return offline.save(data_dir, path, recipients, product=PRODUCT_VERSION)
+    return offline.save_offline_snapshot(data_dir, path, recipients, product=PRODUCT_VERSION)
 
 
 def _save_from(
-    target: Target, path: str | None, name: str, directory: str, recipients: Recipients
-) -> tuple[str, Manifest]:
+    target: ServerTarget, path: str | None, name: str, directory: str, recipients: AgeRecipients
+) -> tuple[str, SnapshotManifest]:
     """Store one server's snapshot, and return its path. Raises CallRefused or SnapshotRefused."""
-    with Conversation(target) as server:
+    with ServerConnection(target) as server:
         request, response_type = admin_pb2.SnapshotRequest(), admin_pb2.SnapshotResponse
-        responses = server.listen(SNAPSHOT, request, response_type)
+        responses = server.call_streaming(SNAPSHOT_METHOD, request, response_type)
         first = next(responses)
         path = path or _new_path(directory, name, first.member, recipients)
         chunks = _with_progress(response.data for response in responses)
-        return path, archive.store_pieces(path, chunks, recipients=recipients)
+        return path, archive.store_chunks(path, chunks, recipients=recipients)
 
 
-def _new_path(directory: str, name: str, member: str, recipients: Recipients) -> str:
-    storage.make(directory)
-    series = folder.series_of(name, member)
+def _new_path(directory: str, name: str, member: str, recipients: AgeRecipients) -> str:
+    storage.create_destination(directory)
+    series = folder.series_prefix(name, member)
     return os.path.join(
-        directory, folder.file_name(series, time.time(), encrypted=bool(recipients))
+        directory, folder.format_file_name(series, time.time(), encrypted=bool(recipients))
     )
 
 
@@ -165,7 +181,7 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
     for chunk in chunks:
         yield chunk
         received_bytes += len(chunk)
-        if at_terminal and time.monotonic() - shown_s > TOLD_EVERY_S:
+        if at_terminal and time.monotonic() - shown_s > PROGRESS_INTERVAL_S:
             shown_s = time.monotonic()
             click.echo(f"\r{received_bytes >> 20} MiB saved", nl=False, err=True)
     if at_terminal:
@@ -174,21 +190,21 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 @command.command("rewind")
 @click.argument("path")
-@UNTIL
-@REVISION
-@TIMELINE
-@FOLDER
-@IDENTITY
-@RECIPIENT
-@OUTPUT
-def rewind(
+@UNTIL_OPTION
+@REVISION_OPTION
+@TIMELINE_OPTION
+@DIRECTORY_OPTION
+@IDENTITY_OPTION
+@RECIPIENT_OPTION
+@OUTPUT_OPTION
+def rewind_command(
     path: str,
     until: float | None,
     revision: int | None,
     timeline: int | None,
     directory: str,
-    identities: Identities,
-    recipients: Recipients,
+    identities: AgeIdentities,
+    recipients: AgeRecipients,
     output: str,
 ) -> None:
     """Write a snapshot of a past moment (point-in-time recovery), without a server.
@@ -202,18 +218,18 @@ def rewind(
     if os.path.isdir(path):
         raise click.UsageError(f"{path} is a directory: PATH is the new file, --dir the backups")
     target = RecoveryTarget(until, revision, timeline)
-    manifest = snapshot_at(
+    manifest = write_snapshot_at(
         directory, target, path, warn=warn, identities=identities, recipients=recipients
     )
     _print_written(path, manifest, recipients, output)
 
 
 # --- output ---------------------------------------------------------------------------------------
-def _row(path: str, size_bytes: int, summary: Summary, problem: str = "") -> Row:
+def _row(path: str, size_bytes: int, summary: SnapshotSummary, problem: str = "") -> OutputRow:
     origin = summary.origin
     return {
         "name": os.path.basename(path),
-        "time": f"{datetime.fromtimestamp(origin.time_s, UTC):%Y-%m-%dT%H:%M:%SZ}",
+        "time": f"{datetime.fromtimestamp(origin.unix_time_s, UTC):%Y-%m-%dT%H:%M:%SZ}",
         "size_bytes": size_bytes,
         "revision": summary.revision,
         "databases": list(summary.databases),
@@ -225,14 +241,16 @@ def _row(path: str, size_bytes: int, summary: Summary, problem: str = "") -> Row
     }
 
 
-def _summary(manifest: Manifest, *, is_encrypted: bool) -> Summary:
+def _summary(manifest: SnapshotManifest, *, is_encrypted: bool) -> SnapshotSummary:
     names = tuple(database.name for database in manifest.databases)
-    return Summary(manifest.origin, manifest.revision, names, is_encrypted)
+    return SnapshotSummary(manifest.origin, manifest.revision, names, is_encrypted)
 
 
-def _print_written(path: str, manifest: Manifest, recipients: Recipients, output: str) -> None:
+def _print_written(
+    path: str, manifest: SnapshotManifest, recipients: AgeRecipients, output: str
+) -> None:
     summary = _summary(manifest, is_encrypted=bool(recipients))
-    _print([_row(path, storage.size_of(path), summary)], output)
+    _print([_row(path, storage.file_size(path), summary)], output)
     if manifest.origin.stale:
         warn(
             f"{path} is stale: its member was stopped or could not confirm the leader, so other "
@@ -240,23 +258,23 @@ def _print_written(path: str, manifest: Manifest, recipients: Recipients, output
         )
 
 
-def _print(rows: Sequence[Row], output: str) -> None:
+def _print(rows: Sequence[OutputRow], output: str) -> None:
     if output == "json":
         print_rows(rows, output)
         return
     empty = [name for name in _OPTIONAL_COLUMNS if not any(row.get(name) for row in rows)]
     shown = [{name: value for name, value in row.items() if name not in empty} for row in rows]
     spare = ("cluster", "index", "timeline", *_INDEX_COLUMNS)
-    print_table(shown, spare=[name for name in spare if any(name in row for row in shown)])
+    print_table(shown, optional=[name for name in spare if any(name in row for row in shown)])
 
 
 # --- inspecting -----------------------------------------------------------------------------------
 @command.command("list")
 @click.argument("place", default="", metavar="[DIR]")
-@FOLDER
+@DIRECTORY_OPTION
 @click.option("--verify", is_flag=True, help="Read every snapshot, and show which are damaged.")
 @click.option("--windows", is_flag=True, help="List only the recoverable windows.")
-@OUTPUT
+@OUTPUT_OPTION
 def list_command(place: str, directory: str, verify: bool, windows: bool, output: str) -> None:
     """List the snapshots, the newest first, and the recoverable windows of each timeline.
 
@@ -268,26 +286,29 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
     if windows:
         _print_windows(inventory, output)
         return
-    files: list[Snapshot | Unreadable] = [*inventory.snapshots(), *inventory.unreadable]
+    files: list[ListedSnapshot | UnreadableSnapshot] = [
+        *inventory.snapshots(),
+        *inventory.unreadable,
+    ]
     files.sort(key=lambda item: (-item.file.unix_s, item.file.name))
-    _print([_listed(item, verify=verify) for item in files], output)
+    _print([_listing_row(item, verify=verify) for item in files], output)
     timelines = inventory.timelines.values()
     if output == "table" and any(timeline.segments for timeline in timelines):
         click.echo("\nRecoverable windows:")
         _print_windows(inventory, output)
     for timeline in timelines:
-        if timeline.segments and timeline.lacks_base():
+        if timeline.segments and timeline.lacks_base_snapshot():
             warn(f"the newest changes of timeline {timeline.cluster_id:x} have no base snapshot")
 
 
-def _inventory(place: str, identities: Identities = NO_IDENTITIES) -> Inventory:
+def _inventory(place: str, identities: AgeIdentities = NO_IDENTITIES) -> BackupInventory:
     """List a backup destination, and warn on standard error if it has no snapshots."""
     if os.path.isfile(place):
         status = f"`dqlite-py snapshot status {printable(place)}`"
         raise SnapshotRefused(
             reason=f"{printable(place)} is a file: name a folder, or inspect it with {status}"
         )
-    inventory = Lister(place, identities).list()
+    inventory = BackupLister(place, identities).list()
     if not inventory.unreadable and not any(True for _ in inventory.snapshots()):
         click.echo(
             f"no snapshots in {printable(place)}: --dir names another folder; "
@@ -297,55 +318,59 @@ def _inventory(place: str, identities: Identities = NO_IDENTITIES) -> Inventory:
     return inventory
 
 
-def _listed(item: Snapshot | Unreadable, *, verify: bool) -> Row:
+def _listing_row(item: ListedSnapshot | UnreadableSnapshot, *, verify: bool) -> OutputRow:
     file = item.file
     try:
-        if isinstance(item, Unreadable):
+        if isinstance(item, UnreadableSnapshot):
             raise item.error
         if verify:
-            archive.verify_stored(file.path)
+            archive.verify_stored_snapshot(file.path)
         return _row(file.path, file.size_bytes, item.summary)
     except SnapshotRefused as error:
-        unknown = Summary(Origin("", 0, 0, 0, file.unix_s), 0, (), is_encrypted=False)
+        unknown = SnapshotSummary(
+            SnapshotOrigin("", 0, 0, 0, file.unix_s), 0, (), is_encrypted=False
+        )
         return _row(file.path, file.size_bytes, unknown, error.reason)
 
 
-def _print_windows(inventory: Inventory, output: str) -> None:
+def _print_windows(inventory: BackupInventory, output: str) -> None:
     rows = _window_rows(inventory)
     if output == "json":
         print_rows(rows, output)
     elif any(row["parent"] for row in rows):
-        print_table(rows, spare=("base", *_INDEX_COLUMNS))
+        print_table(rows, optional=("base", *_INDEX_COLUMNS))
     else:
-        print_table(rows, spare=("base", *_INDEX_COLUMNS[1:], "parent", "branch_index"))
+        print_table(rows, optional=("base", *_INDEX_COLUMNS[1:], "parent", "branch_index"))
 
 
-def _window_rows(inventory: Inventory) -> list[Row]:
+def _window_rows(inventory: BackupInventory) -> list[OutputRow]:
     timelines = sorted(inventory.timelines.values(), key=lambda one: one.lifetime().until_ms)
     return [
         {
             "timeline": f"{timeline.cluster_id:x}",
             "from": format_time(window.period.from_ms),
             "until": format_time(window.period.until_ms),
-            "parent": f"{timeline.lineage[0]:x}" if timeline.lineage[0] else "",
-            "branch_index": timeline.lineage[1],
+            "parent": f"{timeline.parent_and_branch_index[0]:x}"
+            if timeline.parent_and_branch_index[0]
+            else "",
+            "branch_index": timeline.parent_and_branch_index[1],
             "first_index": window.first_index,
             "last_index": window.last_index,
-            "base": window.base.file.name,
+            "base": window.base_snapshot.file.name,
         }
         for timeline in timelines
-        for window in timeline.windows()
+        for window in timeline.recovery_windows()
     ]
 
 
 @command.command("verify")
 @click.argument("place", default="", metavar="[DIR]")
-@FOLDER
-@TIMELINE
-@IDENTITY
-@OUTPUT
+@DIRECTORY_OPTION
+@TIMELINE_OPTION
+@IDENTITY_OPTION
+@OUTPUT_OPTION
 def verify_command(
-    place: str, directory: str, timeline: int | None, identities: Identities, output: str
+    place: str, directory: str, timeline: int | None, identities: AgeIdentities, output: str
 ) -> None:
     """Prove that the backups are recoverable; exit code 1 if any is not, or if there are none.
 
@@ -371,20 +396,20 @@ def verify_command(
 
 @command.command("status")
 @click.argument("path", metavar="FILE")
-@FOLDER
-@IDENTITY
-@OUTPUT
-def status(path: str, directory: str, identities: Identities, output: str) -> None:
+@DIRECTORY_OPTION
+@IDENTITY_OPTION
+@OUTPUT_OPTION
+def status_command(path: str, directory: str, identities: AgeIdentities, output: str) -> None:
     """Read a whole snapshot and show its contents; exit code 1 if it is damaged.
 
     FILE is a path, or a name that `list` shows.
     """
-    path = place_of(path, directory)
-    with Archive(path, identities) as opened:
+    path = resolve_snapshot_path(path, directory)
+    with SnapshotFileReader(path, identities) as opened:
         opened.verify()
         manifest = opened.manifest
         summary = _summary(manifest, is_encrypted=opened.is_encrypted)
-    row = _row(path, storage.size_of(path), summary)
+    row = _row(path, storage.file_size(path), summary)
     del row["problem"]
     row |= {
         "compact_revision": manifest.compact_revision,
@@ -405,7 +430,7 @@ def status(path: str, directory: str, identities: Identities, output: str) -> No
     "--retention",
     "count",
     type=click.IntRange(min=1),
-    default=RETENTION,
+    default=DEFAULT_RETENTION,
     show_default=True,
     help="How many snapshots of each name, member and timeline are kept.",
 )
@@ -416,30 +441,32 @@ def status(path: str, directory: str, identities: Identities, output: str) -> No
     help="Also delete snapshots older than this, such as 720h, except the newest.",
 )
 @click.option("--name", default="", help="Only snapshots whose names begin so.  [default: all]")
-@FOLDER
-def prune(count: int, max_age: str, name: str, directory: str) -> None:
+@DIRECTORY_OPTION
+def prune_command(count: int, max_age: str, name: str, directory: str) -> None:
     """Delete expired snapshots, and the archived changes that precede the remaining ones.
 
     The newest good snapshot of each timeline is always kept, and so is any file that cannot be
     identified as a backup.
     """
-    policy = Policy(count, parsing.duration()("max-age", max_age))
-    retention.prune_all(_inventory(directory), name, policy, time.time(), _print_deleted, warn)
+    policy = RetentionPolicy(count, parsing.duration_parser()("max-age", max_age))
+    retention.prune_destination(
+        _inventory(directory), name, policy, time.time(), _print_deleted, warn
+    )
 
 
 @command.command("delete")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@FOLDER
-def delete(names: Sequence[str], directory: str) -> None:
+@DIRECTORY_OPTION
+def delete_command(names: Sequence[str], directory: str) -> None:
     """Delete snapshots by their names."""
-    present = {found.name: found for found in folder.snapshots_in(directory)}
+    present = {found.name: found for found in folder.list_snapshots(directory)}
     if unknown := [name for name in names if name not in present]:
         raise SnapshotRefused(
             reason=f"{printable(directory)} has no snapshot {printable(unknown[0])}: "
             "`dqlite-py snapshot list` shows them; nothing was deleted"
         )
     for name in dict.fromkeys(names):
-        archive.delete(present[name].path)
+        archive.delete_snapshot(present[name].path)
         _print_deleted(present[name].path)
 
 

@@ -10,11 +10,11 @@ from click.core import ParameterSource
 
 from dqlite_py.backup import s3
 from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.encryption import Recipients, load_identities, parse_recipients
+from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.targets import parse_time
 from dqlite_py.system.escaping import printable
 
-FOLDER = click.option(
+DIRECTORY_OPTION = click.option(
     "--dir",
     "directory",
     default=".",
@@ -23,7 +23,7 @@ FOLDER = click.option(
     metavar="DIR",
     help="The directory or s3://BUCKET/PREFIX that has the backups.",
 )
-OUTPUT = click.option(
+OUTPUT_OPTION = click.option(
     "-o",
     "--output",
     "-w",  # etcdutl's name for it
@@ -34,7 +34,7 @@ OUTPUT = click.option(
     show_default=True,
     help="How to print.",
 )
-IDENTITY = click.option(
+IDENTITY_OPTION = click.option(
     "--identity",
     "identities",
     multiple=True,
@@ -44,7 +44,7 @@ IDENTITY = click.option(
     callback=lambda _context, _parameter, paths: load_identities(paths),
     help="A file with the age private key for encrypted backups.",
 )
-RECIPIENT = click.option(
+RECIPIENT_OPTION = click.option(
     "--recipient",
     "recipients",
     multiple=True,
@@ -53,16 +53,16 @@ RECIPIENT = click.option(
     callback=lambda _context, _parameter, values: _recipients(values),
     help="Encrypt the snapshot to this age public key, or to the keys in this file.",
 )
-UNTIL = click.option(
+UNTIL_OPTION = click.option(
     "--until",
     metavar="TIME",
     callback=lambda _context, _parameter, text: _time(text),
     help="Recover this time, such as '2026-06-01 14:02'; local unless it has an offset.",
 )
-REVISION = click.option(
+REVISION_OPTION = click.option(
     "--revision", type=click.IntRange(1), help="Recover this revision of etcd's keys."
 )
-TIMELINE = click.option(
+TIMELINE_OPTION = click.option(
     "--timeline",
     metavar="ID",
     callback=lambda _context, _parameter, text: _timeline(text),
@@ -70,8 +70,8 @@ TIMELINE = click.option(
 )
 
 
-def _recipients(values: Sequence[str]) -> Recipients:
-    return Recipients(tuple(key for value in values for key in parse_recipients(value).keys))
+def _recipients(values: Sequence[str]) -> AgeRecipients:
+    return AgeRecipients(tuple(key for value in values for key in parse_recipients(value).keys))
 
 
 def _time(text: str | None) -> float | None:
@@ -95,14 +95,14 @@ def warn(message: str) -> None:
     click.echo(f"dqlite-py: {printable(message)}", err=True)
 
 
-def place_of(path: str, directory: str) -> str:
+def resolve_snapshot_path(path: str, directory: str) -> str:
     """Return the location of a snapshot that is given as a path or as a name in ``directory``."""
     given = click.get_current_context().get_parameter_source("directory")
     is_here = given is not ParameterSource.COMMANDLINE and os.path.exists(path)
     if os.path.dirname(path) or is_here:
         return path
     place = os.path.join(directory, path)
-    if not s3.is_in_bucket(place) and not os.path.exists(place):
+    if not s3.is_s3_url(place) and not os.path.exists(place):
         raise SnapshotRefused(
             reason=f"there is no {printable(place)}: --dir names the folder of the snapshots, and "
             "`dqlite-py snapshot list` shows what is in it"

@@ -12,34 +12,50 @@ from typing import Any, Final
 import click
 
 from dqlite_py.backup import scratch
-from dqlite_py.backup.archive import Archive, SavedDatabase, SnapshotRefused, reading
-from dqlite_py.backup.restore import BUMP_MAX, Backup, Revisions, restore
-from dqlite_py.backup.rewind import Target as RecoveryTarget
-from dqlite_py.cli.diagnosis import advised
-from dqlite_py.cli.endpoints import ClientTls, Target, caller, connection_options, parse_endpoints
+from dqlite_py.backup.archive import (
+    SavedDatabase,
+    SnapshotFileReader,
+    SnapshotRefused,
+    open_immutable,
+)
+from dqlite_py.backup.restore import (
+    MAX_REVISION_BUMP,
+    RestoreSource,
+    RevisionBump,
+    restore_data_dir,
+)
+from dqlite_py.backup.rewind import RecoveryTarget as RecoveryTarget
+from dqlite_py.cli.diagnosis import explain_driver_error
+from dqlite_py.cli.endpoints import (
+    ClientTlsOptions,
+    ServerTarget,
+    connection_options,
+    current_credentials,
+    parse_endpoints,
+)
 from dqlite_py.cli.snapshot_options import (
-    FOLDER,
-    IDENTITY,
-    REVISION,
-    TIMELINE,
-    UNTIL,
-    place_of,
+    DIRECTORY_OPTION,
+    IDENTITY_OPTION,
+    REVISION_OPTION,
+    TIMELINE_OPTION,
+    UNTIL_OPTION,
+    resolve_snapshot_path,
     warn,
 )
-from dqlite_py.cli.waiting import patiently
+from dqlite_py.cli.waiting import monitor_first_connection
 from dqlite_py.client import Connection, Error, databases
 from dqlite_py.client.session import open_session
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import finish
-from dqlite_py.cluster.first_start import found as founding
+from dqlite_py.client.wire import run_blocking
+from dqlite_py.cluster.first_start import create_single_member_cluster as founding
 from dqlite_py.config import load
-from dqlite_py.replica.catalog import PRIMARY
+from dqlite_py.replica.catalog import PRIMARY_DATABASE
 from dqlite_py.sqlite import change_log
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
 
-TIMEOUT_S: Final = 10.0
+CONNECT_TIMEOUT_S: Final = 10.0
 _SERVER_TABLES_BYTES: Final = 64 << 10  # the most that the server adds to a newly restored file
 _USER_OBJECTS: Final = "SELECT 1 FROM sqlite_schema WHERE tbl_name NOT GLOB '_dqlite_*' LIMIT 1"
 
@@ -59,18 +75,18 @@ _USER_OBJECTS: Final = "SELECT 1 FROM sqlite_schema WHERE tbl_name NOT GLOB '_dq
 @click.option("--token-file", default="", metavar="FILE", help="File that holds the token.")
 @click.option(
     "--bump-revision",
-    type=click.IntRange(0, BUMP_MAX),
+    type=click.IntRange(0, MAX_REVISION_BUMP),
     default=0,
     help="Added to the newest revision, so that it is one that nobody has seen.",
 )
 @click.option("--mark-compacted", is_flag=True, help="Make the old cluster's watchers list again.")
 @click.option("--database", default="", metavar="NAME", help="Put this SQL database back instead.")
 @click.option("--as", "target", default="", metavar="NAME", help="Put it under a new name.")
-@UNTIL
-@REVISION
-@TIMELINE
-@IDENTITY
-@FOLDER
+@UNTIL_OPTION
+@REVISION_OPTION
+@TIMELINE_OPTION
+@IDENTITY_OPTION
+@DIRECTORY_OPTION
 @connection_options
 def restore_command(
     path: str,
@@ -79,7 +95,7 @@ def restore_command(
     database: str,
     target: str,
     endpoints: str,
-    tls: ClientTls,
+    tls: ClientTlsOptions,
     bump_revision: int,
     mark_compacted: bool,
     **options: Any,
@@ -98,21 +114,23 @@ def restore_command(
             "database into the running cluster"
         )
     point = RecoveryTarget(*(options.pop(name) for name in ("until", "revision", "timeline")))
-    backup = Backup(place_of(path, directory), point, options.pop("identities"), warn)
+    backup = RestoreSource(
+        resolve_snapshot_path(path, directory), point, options.pop("identities"), warn
+    )
     if database:
         if bump_revision or mark_compacted:
             raise click.UsageError("--bump-revision and --mark-compacted belong to --data-dir")
         targets = parse_endpoints(endpoints, tls)
-        with backup.opened(None) as opened:
+        with backup.open_snapshot(None) as opened:
             _restore_database(opened, backup.path, database, target or database, targets)
         return
     if target:
         raise click.UsageError("--as belongs to --database")
-    _restore_cluster(backup, data_dir, Revisions(bump_revision, mark_compacted), options)
+    _restore_cluster(backup, data_dir, RevisionBump(bump_revision, mark_compacted), options)
 
 
 def _restore_cluster(
-    backup: Backup, data_dir: str, revisions: Revisions, founder: dict[str, str]
+    backup: RestoreSource, data_dir: str, revisions: RevisionBump, founder: dict[str, str]
 ) -> None:
     """Create the data directory of a new cluster's first member, whose settings are ``founder``."""
     names = {name.replace("_", "-"): value for name, value in founder.items() if value}
@@ -120,7 +138,7 @@ def _restore_cluster(
     config = load({**names, "data-dir": data_dir}, {}, {})
     with as_owner_of(config.member.data_dir):
         beginning = founding(config, secrets.token_bytes)
-        restore(backup, config.member.data_dir, OsDisk(), beginning, revisions)
+        restore_data_dir(backup, config.member.data_dir, OsDisk(), beginning, revisions)
     click.echo(
         f"{printable(data_dir)} is the first member's of a new cluster. It is started by\n\n"
         f"dqlite-py server --data-dir {printable(data_dir)}"
@@ -128,28 +146,32 @@ def _restore_cluster(
 
 
 def _restore_database(
-    opened: Archive, path: str, database: str, target: str, targets: Sequence[Target]
+    opened: SnapshotFileReader,
+    path: str,
+    database: str,
+    target: str,
+    targets: Sequence[ServerTarget],
 ) -> None:
     """Replace or create the database ``target`` of a running cluster; ``path`` is for messages."""
-    by_name = {one.name: one for one in opened.manifest.databases if one.name != PRIMARY}
+    by_name = {one.name: one for one in opened.manifest.databases if one.name != PRIMARY_DATABASE}
     if database not in by_name:
         names = ", ".join(map(printable, by_name))
         has = f"but {names}" if names else "which has etcd's keys alone"
-        if database == PRIMARY:
+        if database == PRIMARY_DATABASE:
             has += ": keys come back with a new cluster, by --data-dir"
         raise SnapshotRefused(
             reason=f"no SQL database {printable(database)} in {printable(path)}, {has}"
         )
     saved = by_name[database]
-    with scratch.folder(size_bytes=saved.size_bytes) as place:
+    with scratch.temporary_directory(size_bytes=saved.size_bytes) as place:
         unpacked = os.path.join(place, "database.sqlite")
         opened.extract(saved, unpacked)
         try:
             with closing(_connect(target, targets)) as connection:
-                _put(connection, unpacked, saved, targets)
+                _upload(connection, unpacked, saved, targets)
                 ((enforces,),) = connection.execute("PRAGMA foreign_keys")
         except Error as error:
-            raise advised(str(error), targets[0]) from None
+            raise explain_driver_error(str(error), targets[0]) from None
     click.echo(f"database {printable(target)} is as it was when the snapshot was made")
     if saved.foreign_keys != bool(enforces):
         was, switch = ("enforced", "ON") if saved.foreign_keys else ("not enforced", "OFF")
@@ -161,22 +183,24 @@ def _restore_database(
         )
 
 
-def _connect(database: str, targets: Sequence[Target]) -> Connection:
+def _connect(database: str, targets: Sequence[ServerTarget]) -> Connection:
     by_address = {str(target): target for target in targets}
-    user, password = caller() or ("", "")
+    user, password = current_credentials() or ("", "")
     settings = Settings(
         addresses=tuple(by_address),
         database=database,
         user=user,
         password=password,
-        timeout_s=TIMEOUT_S,
+        timeout_s=CONNECT_TIMEOUT_S,
         autocommit=True,
     )
-    return Connection(open_session(settings, lambda address: by_address[address].transport()))
+    return Connection(
+        open_session(settings, lambda address: by_address[address].driver_transport())
+    )
 
 
-def _put(
-    connection: Connection, path: str, saved: SavedDatabase, targets: Sequence[Target]
+def _upload(
+    connection: Connection, path: str, saved: SavedDatabase, targets: Sequence[ServerTarget]
 ) -> None:
     """Give the connection's database the content of a file, and the settings that were saved.
 
@@ -185,21 +209,23 @@ def _put(
     Raises SnapshotRefused and the driver's errors.
     """
     servers, name = connection.session.servers, connection.session.settings.database
-    with patiently(targets, servers.interrupt):
-        existing = [one for one in finish(databases.listed(servers)) if one.name == name]
+    with monitor_first_connection(targets, servers.interrupt):
+        existing = [
+            one for one in run_blocking(databases.list_databases(servers)) if one.name == name
+        ]
     is_empty = not existing or not connection.execute(_USER_OBJECTS).fetchall()
     if not is_empty and name != saved.name:
         raise SnapshotRefused(
             reason=f"there is a database {printable(name)}: name another with --as, or "
             f"drop it by `dqlite-py sql -c '.drop {printable(name)}'`"
         )
-    with reading(path) as source:
-        ((log_bytes,),) = source.execute(change_log.ASKS)
+    with open_immutable(path) as source:
+        ((log_bytes,),) = source.execute(change_log.RETENTION_QUERY)
     # A database may be at or above its quota, which would refuse the upload.
     fits = saved.size_bytes + _SERVER_TABLES_BYTES <= saved.quota_bytes
     try:
         if not existing:
-            finish(databases.create(servers, name, foreign_keys=saved.foreign_keys))
+            run_blocking(databases.create_database(servers, name, foreign_keys=saved.foreign_keys))
         if is_empty:
             _apply_settings(connection, saved.quota_bytes if fits else 0, log_bytes)
         with click.progressbar(
@@ -212,7 +238,7 @@ def _put(
     except BaseException:
         if not existing:
             with suppress(Error):  # it may not be there yet
-                finish(databases.drop(servers.beside(), name))
+                run_blocking(databases.drop_database(servers.clone(), name))
         raise
     try:
         _apply_settings(connection, saved.quota_bytes, log_bytes)
@@ -229,6 +255,6 @@ def _apply_settings(connection: Connection, quota_bytes: int, log_bytes: int) ->
     servers, name = connection.session.servers, connection.session.settings.database
     if connection.execute("PRAGMA change_log").fetchall() != [(log_bytes,)]:
         connection.execute(f"PRAGMA change_log={log_bytes:d}")
-    quotas = {one.name: one.quota_bytes for one in finish(databases.listed(servers))}
+    quotas = {one.name: one.quota_bytes for one in run_blocking(databases.list_databases(servers))}
     if quotas.get(name) != quota_bytes:
-        finish(databases.set_quota(servers, name, quota_bytes))
+        run_blocking(databases.set_quota(servers, name, quota_bytes))

@@ -9,37 +9,43 @@ from typing import Any
 
 import click
 
-from dqlite_py.cli.diagnosis import advised
-from dqlite_py.cli.endpoints import ClientTls, Target, caller, connection_options, parse_endpoints
-from dqlite_py.cli.nearest import GuidedCommand
-from dqlite_py.cli.sql_batches import Batch, batched, place_of_error
-from dqlite_py.cli.sql_dots import DOTS, run_dot
-from dqlite_py.cli.sql_input import lines_of
-from dqlite_py.cli.sql_output import MODES, SQLITE3S, Style
-from dqlite_py.cli.sql_script import whole
-from dqlite_py.cli.sql_shell import Finished, Shell, Stopped
+from dqlite_py.cli.diagnosis import explain_driver_error
+from dqlite_py.cli.endpoints import (
+    ClientTlsOptions,
+    ServerTarget,
+    connection_options,
+    current_credentials,
+    parse_endpoints,
+)
+from dqlite_py.cli.nearest import SuggestingCommand
+from dqlite_py.cli.sql_batches import WriteBatch, batch_writes, format_error_location
+from dqlite_py.cli.sql_dots import DOT_COMMANDS, run_dot_command
+from dqlite_py.cli.sql_input import read_lines
+from dqlite_py.cli.sql_output import OUTPUT_MODES, SQLITE3_MODES, OutputStyle
+from dqlite_py.cli.sql_script import split_input
+from dqlite_py.cli.sql_shell import ScriptAborted, ShellQuit, SqlShell
 from dqlite_py.client import (
     Error,
     databases,
 )
-from dqlite_py.client.exceptions import is_of_no_database
+from dqlite_py.client.exceptions import is_no_such_database
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import finish
+from dqlite_py.client.wire import run_blocking
 from dqlite_py.system.escaping import escape_controls, printable
 
-NAMES = """
+COMPLETION_NAMES_QUERY = """
     SELECT name FROM pragma_table_list WHERE schema = 'main' AND type <> 'shadow'
     UNION SELECT c.name FROM pragma_table_list AS t, pragma_table_xinfo(t.name) AS c
     WHERE t.schema = 'main' AND t.type <> 'shadow'
 """
 
 # Longer than an election, but short enough for a user who mistyped an address.
-TIMEOUT_S = 10.0
+CONNECT_TIMEOUT_S = 10.0
 
 
-def _as_sqlite3(function: Callable[..., None]) -> Any:
+def _sqlite3_options(function: Callable[..., None]) -> Any:
     """Add sqlite3's options to the command. Otherwise ``-csv`` would be parsed as ``-c sv``."""
-    for name in SQLITE3S:
+    for name in SQLITE3_MODES:
         flag = click.option(f"-{name}", f"--{name}", "sqlite3s", flag_value=name, hidden=True)
         function = flag(function)
     function = click.option("-cmd", "--cmd", "before", multiple=True, hidden=True)(function)
@@ -47,7 +53,7 @@ def _as_sqlite3(function: Callable[..., None]) -> Any:
     return click.option(heading, "heading", default=None, hidden=True)(function)
 
 
-@click.command("sql", cls=GuidedCommand)
+@click.command("sql", cls=SuggestingCommand)
 @click.argument("database", default="")
 @click.argument("further", nargs=-1, metavar="[SQL]...")
 @click.option(
@@ -55,9 +61,13 @@ def _as_sqlite3(function: Callable[..., None]) -> Any:
 )
 @click.option("--create", is_flag=True, help="Make the database if there is none of this name.")
 @click.option(
-    "-m", "--mode", type=click.Choice(list(MODES)), default="table", help="How to print rows."
+    "-m",
+    "--mode",
+    type=click.Choice(list(OUTPUT_MODES)),
+    default="table",
+    help="How to print rows.",
 )
-@_as_sqlite3
+@_sqlite3_options
 @click.option(
     "--consistency",
     default="linearizable",
@@ -76,7 +86,7 @@ def command(
     before: Sequence[str],
     consistency: str,
     endpoints: str,
-    tls: ClientTls,
+    tls: ClientTlsOptions,
 ) -> None:
     """Run SQL on a database of a cluster.
 
@@ -88,35 +98,39 @@ def command(
     said = (*said, *further)
     targets = parse_endpoints(endpoints, tls)
     at_terminal = not said and sys.stdin.isatty() and sys.stdout.isatty()
-    style = SQLITE3S[sqlite3s] if sqlite3s else MODES[mode]
+    style = SQLITE3_MODES[sqlite3s] if sqlite3s else OUTPUT_MODES[mode]
     if heading is not None:
-        style = style._replace(heading=heading)
+        style = style._replace(show_heading=heading)
     settings = {"database": database, "consistency": consistency, "create": create}
-    shell = _opened(settings, targets, style, paged=at_terminal)
+    shell = _open_shell(settings, targets, style, interactive=at_terminal)
     try:
         if at_terminal:
-            shell.make()
-        run_all(shell, enumerate(before, 1))
+            shell.create_pending_database()
+        run_script(shell, enumerate(before, 1))
         if at_terminal:
-            converse(shell)
+            run_interactive(shell)
         elif said:
-            run_all(shell, enumerate(said, 1))
+            run_script(shell, enumerate(said, 1))
         else:
-            run_all(shell, batched(whole(lines_of(sys.stdin))))
-        shell.make()
+            run_script(shell, batch_writes(split_input(read_lines(sys.stdin))))
+        shell.create_pending_database()
         if shell.database and shell.connection.in_transaction:
             click.echo("dqlite-py: the last transaction is undone: no COMMIT ended it", err=True)
     except UnicodeDecodeError as error:
         raise click.ClickException(f"what is read is no UTF-8 ({error}): save it so") from None
-    except Stopped as error:
-        raise advised(error.message, targets[0]) from None
+    except ScriptAborted as error:
+        raise explain_driver_error(error.message, targets[0]) from None
     finally:
         shell.close()
 
 
-def _opened(
-    settings: dict[str, Any], targets: Sequence[Target], style: Style, *, paged: bool
-) -> Shell:
+def _open_shell(
+    settings: dict[str, Any],
+    targets: Sequence[ServerTarget],
+    style: OutputStyle,
+    *,
+    interactive: bool,
+) -> SqlShell:
     """Return a shell that is connected to the named database, if any. Raises ClickException."""
     database = settings["database"]
     if "://" in database:
@@ -130,48 +144,50 @@ def _opened(
     )
     if "/" in database:
         raise is_elsewhere
-    user, password = caller() or ("", "")
+    user, password = current_credentials() or ("", "")
     try:
         given = Settings(
             addresses=tuple(map(str, targets)),
             user=user,
             password=password,
-            timeout_s=TIMEOUT_S,
+            timeout_s=CONNECT_TIMEOUT_S,
             **settings,
         )
-        return Shell(given, targets, style, paged=paged)
+        return SqlShell(given, targets, style, interactive=interactive)
     except Error as error:
-        if is_of_no_database(error) and os.path.isfile(database):
+        if is_no_such_database(error) and os.path.isfile(database):
             raise is_elsewhere from None
-        raise advised(str(error), targets[0]) from None
+        raise explain_driver_error(str(error), targets[0]) from None
 
 
-def run_all(shell: Shell, texts: Iterable[tuple[int, str | Batch]]) -> None:
+def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> None:
     """Run numbered inputs until an error or .quit. Raises ScriptAborted with the line number."""
     for number, text in texts:
         try:
-            shell.run_text(text, run_dot)
-        except Finished:
+            shell.run_input(text, run_dot_command)
+        except ShellQuit:
             return
-        except (BrokenPipeError, Stopped):  # not the fault of any line
+        except (BrokenPipeError, ScriptAborted):  # not the fault of any line
             raise
         except (Error, OSError, click.ClickException) as error:
             is_file = isinstance(text, str) and not text.startswith(".") and os.path.isfile(text)
             remedy = f": it is a file, which `.read {text}` runs" if is_file else ""
-            raise Stopped(f"{place_of_error(number, text)}: {_reason(error)}{remedy}") from None
+            raise ScriptAborted(
+                f"{format_error_location(number, text)}: {_reason(error)}{remedy}"
+            ) from None
 
 
-def converse(shell: Shell) -> None:
+def run_interactive(shell: SqlShell) -> None:
     """Run the interactive prompt until the user quits."""
-    from dqlite_py.cli.sql_prompt import Words, meant, open_prompt
+    from dqlite_py.cli.sql_prompt import SqlCompleter, add_missing_dot, open_prompt
 
-    prompt = open_prompt(Words(DOTS, lambda: _names(shell)))
+    prompt = open_prompt(SqlCompleter(DOT_COMMANDS, lambda: _names(shell)))
     click.echo(".help lists commands, .quit leaves. A statement ends with a semicolon.")
     while True:
         try:
             typed = prompt.prompt(f"{shell.database or 'no database'}> ")
-            shell.run_text(meant(typed), run_dot)
-        except (EOFError, Finished):
+            shell.run_input(add_missing_dot(typed), run_dot_command)
+        except (EOFError, ShellQuit):
             return
         except KeyboardInterrupt:
             click.echo("interrupted", err=True)
@@ -190,12 +206,15 @@ def _reason(error: Exception) -> str:
     return str(error)
 
 
-def _names(shell: Shell) -> list[str]:
+def _names(shell: SqlShell) -> list[str]:
     """Return the names to complete: tables and columns, or databases. Empty after an error."""
     try:
-        with shell.attend():
+        with shell.monitor_servers():
             if not shell.database:
-                return [one.name for one in finish(databases.listed(shell.servers))]
-            return [name for (name,) in shell.connection.execute(NAMES, consistency="local")]
+                return [one.name for one in run_blocking(databases.list_databases(shell.servers))]
+            return [
+                name
+                for (name,) in shell.connection.execute(COMPLETION_NAMES_QUERY, consistency="local")
+            ]
     except (Error, click.ClickException):
         return []

@@ -8,25 +8,32 @@ from typing import Final, NamedTuple
 
 import click
 
-from dqlite_py.cli.nearest import SQLITE3S_DOTS, nearest
-from dqlite_py.cli.sql_files import TABLES, back_up, dump, import_csv, read, restore
-from dqlite_py.cli.sql_output import MODES
-from dqlite_py.cli.sql_shell import KEYSPACE, Finished, Shell
+from dqlite_py.cli.nearest import SQLITE3_DOT_ALIASES, closest_match
+from dqlite_py.cli.sql_files import (
+    TABLES_QUERY,
+    back_up_database,
+    dump_database,
+    import_csv,
+    restore_database,
+    run_sql_file,
+)
+from dqlite_py.cli.sql_output import OUTPUT_MODES
+from dqlite_py.cli.sql_shell import KEYSPACE_DATABASE, ShellQuit, SqlShell
 from dqlite_py.client import (
     Connection,
     OperationalError,
     databases,
 )
-from dqlite_py.client.wire import finish
+from dqlite_py.client.wire import run_blocking
 
 # The tables of etcd's keyspace are virtual, so SQLite lists them only as modules.
-OFFERED = """
+KEYSPACE_TABLES_QUERY = """
     SELECT module.name, group_concat(field.name, ', ')
     FROM pragma_module_list AS module, pragma_table_xinfo(module.name) AS field
     WHERE module.name IN ('indexes', 'kv', 'kv_at', 'kv_history', 'leases', 'members')
     AND module.name LIKE ?1 GROUP BY module.name ORDER BY module.name
 """
-SCHEMA = """
+SCHEMA_QUERY = """
     SELECT sql || ';' FROM sqlite_schema
     WHERE sql NOT NULL AND tbl_name LIKE ?1
     AND name NOT LIKE 'sqlite~_%' ESCAPE '~' AND tbl_name NOT LIKE '~_dqlite~_%' ESCAPE '~'
@@ -35,61 +42,64 @@ SCHEMA = """
 """
 
 
-class Dot(NamedTuple):
+class DotCommand(NamedTuple):
     """A dot command of the shell: its argument synopsis, its help text and its implementation."""
 
     arguments: str
-    text: str
+    help_text: str
     run: Callable[..., None]
 
 
-def _offered(shell: Shell, pattern: str) -> list[tuple[str, str]]:
+def _keyspace_tables(shell: SqlShell, pattern: str) -> list[tuple[str, str]]:
     """Return the names and columns of the keyspace's virtual tables, if the keyspace is open."""
-    if shell.database != KEYSPACE:
+    if shell.database != KEYSPACE_DATABASE:
         return []
-    return [(name, columns) for name, columns in shell.connection.execute(OFFERED, (pattern,))]
+    return [
+        (name, columns)
+        for name, columns in shell.connection.execute(KEYSPACE_TABLES_QUERY, (pattern,))
+    ]
 
 
-def _tables(shell: Shell, pattern: str = "%") -> None:
-    shell.print_lines(name for name, _ in _offered(shell, pattern))
-    shell.print_lines(name for (name,) in shell.connection.execute(TABLES, (pattern,)))
+def _tables(shell: SqlShell, pattern: str = "%") -> None:
+    shell.print_lines(name for name, _ in _keyspace_tables(shell, pattern))
+    shell.print_lines(name for (name,) in shell.connection.execute(TABLES_QUERY, (pattern,)))
 
 
-def _schema(shell: Shell, pattern: str = "%") -> None:
-    shell.print_lines(f"{name}({columns})" for name, columns in _offered(shell, pattern))
-    shell.print_lines(sql for (sql,) in shell.connection.execute(SCHEMA, (pattern,)))
+def _schema(shell: SqlShell, pattern: str = "%") -> None:
+    shell.print_lines(f"{name}({columns})" for name, columns in _keyspace_tables(shell, pattern))
+    shell.print_lines(sql for (sql,) in shell.connection.execute(SCHEMA_QUERY, (pattern,)))
 
 
-def _mode(shell: Shell, mode: str) -> None:
-    if mode not in MODES:
-        raise click.UsageError(f"the modes are {', '.join(MODES)}")
-    shell.style = MODES[mode]
+def _mode(shell: SqlShell, mode: str) -> None:
+    if mode not in OUTPUT_MODES:
+        raise click.UsageError(f"the modes are {', '.join(OUTPUT_MODES)}")
+    shell.style = OUTPUT_MODES[mode]
 
 
-def _headers(shell: Shell, state: str) -> None:
+def _headers(shell: SqlShell, state: str) -> None:
     if state not in {"on", "off"}:
         raise click.UsageError(".headers is on or off")
-    shell.style = shell.style._replace(heading=state == "on")
+    shell.style = shell.style._replace(show_heading=state == "on")
 
 
-def _consistency(shell: Shell, level: str = "") -> None:
+def _consistency(shell: SqlShell, level: str = "") -> None:
     if level:
         shell.set_consistency(level)
     else:
         click.echo(shell.consistency)
 
 
-def _timer(shell: Shell, state: str) -> None:
+def _timer(shell: SqlShell, state: str) -> None:
     if state not in {"on", "off"}:
         raise click.UsageError(".timer is on or off")
-    shell.timer = state == "on"
+    shell.shows_timing = state == "on"
 
 
-def _explain(shell: Shell, *sql: str) -> None:
-    shell.print_lines(explain_tree(shell.connection, " ".join(sql)))
+def _explain(shell: SqlShell, *sql: str) -> None:
+    shell.print_lines(format_query_plan(shell.connection, " ".join(sql)))
 
 
-def explain_tree(connection: Connection, sql: str) -> Iterator[str]:
+def format_query_plan(connection: Connection, sql: str) -> Iterator[str]:
     """Yield the query plan of a statement as an indented tree."""
     depths = {0: -1}
     rows = connection.execute(f"EXPLAIN QUERY PLAN {sql}").fetchall()
@@ -100,86 +110,87 @@ def explain_tree(connection: Connection, sql: str) -> Iterator[str]:
         yield "  " * depths[number] + detail
 
 
-def _databases(shell: Shell) -> None:
+def _databases(shell: SqlShell) -> None:
     rows = [
         (one.name, one.size_bytes, one.quota_bytes or None)
-        for one in finish(databases.listed(shell.servers))
+        for one in run_blocking(databases.list_databases(shell.servers))
     ]
-    shell.print_found(["name", "size_bytes", "quota_bytes"], iter(rows))
+    shell.print_result(["name", "size_bytes", "quota_bytes"], iter(rows))
 
 
-def _create(shell: Shell, name: str) -> None:
-    finish(databases.create(shell.servers, name))
+def _create(shell: SqlShell, name: str) -> None:
+    run_blocking(databases.create_database(shell.servers, name))
     shell.open(name)
 
 
-def _drop(shell: Shell, name: str) -> None:
-    if name == KEYSPACE:
+def _drop(shell: SqlShell, name: str) -> None:
+    if name == KEYSPACE_DATABASE:
         raise click.UsageError("etcd's keyspace is always there: `etcdctl del` deletes keys")
-    if shell.paged:
+    if shell.interactive:
         click.confirm(f"Drop {name} with all that is in it?", abort=True, err=True)
-    finish(databases.drop(shell.servers, name))
+    run_blocking(databases.drop_database(shell.servers, name))
     if shell.database == name:
         shell.close()
 
 
-def _quota(shell: Shell, name: str, size: str) -> None:
+def _quota(shell: SqlShell, name: str, size: str) -> None:
     if not size.isdecimal() or len(size) > 18:  # must fit in a 64-bit integer
         raise click.UsageError("the size is a number of bytes, 0 for no limit")
-    if name == KEYSPACE:
+    if name == KEYSPACE_DATABASE:
         raise click.UsageError("the servers' --quota-backend-bytes limits etcd's keyspace")
-    finish(databases.set_quota(shell.servers, name, int(size)))
+    run_blocking(databases.set_quota(shell.servers, name, int(size)))
 
 
-def _help(shell: Shell) -> None:
-    width = max(len(f"{name} {dot.arguments}") for name, dot in DOTS.items())
+def _help(shell: SqlShell) -> None:
+    width = max(len(f"{name} {dot.arguments}") for name, dot in DOT_COMMANDS.items())
     shell.print_lines(
-        f"{f'{name} {dot.arguments}':{width}}  {dot.text}" for name, dot in DOTS.items()
+        f"{f'{name} {dot.arguments}':{width}}  {dot.help_text}"
+        for name, dot in DOT_COMMANDS.items()
     )
 
 
-def _quit(_: Shell) -> None:
-    raise Finished
+def _quit(_: SqlShell) -> None:
+    raise ShellQuit
 
 
-DOTS: Final = {
-    ".backup": Dot("FILE", "Write the database, as it is at one moment, to a file.", back_up),
-    ".consistency": Dot("[LEVEL]", "linearizable, bounded(SECONDS) or local.", _consistency),
-    ".create": Dot("NAME", "Make a database and open it.", _create),
-    ".databases": Dot("", "List the databases.", _databases),
-    ".drop": Dot("NAME", "Drop a database with all that is in it.", _drop),
-    ".dump": Dot("[TABLE...]", "Print the database as SQL.", dump),
-    ".exit": Dot("", "Leave.", _quit),
-    ".explain": Dot("SQL", "Show how SQLite would run a statement.", _explain),
-    ".headers": Dot("on|off", "Whether to print the names of columns.", _headers),
-    ".help": Dot("", "Show this.", _help),
-    ".import": Dot("FILE TABLE", "Insert a CSV file, with or without a line of names.", import_csv),
-    ".mode": Dot("MODE", f"How to print rows: {', '.join(MODES)}.", _mode),
-    ".open": Dot("NAME", "Open another database.", Shell.open),
-    ".quit": Dot("", "Leave.", _quit),
-    ".quota": Dot("NAME BYTES", "Limit the size of a database; 0 for no limit.", _quota),
-    ".read": Dot("FILE", "Run the statements of a file, all of them or none.", read),
-    ".restore": Dot("FILE", "Replace the database by a file of SQLite, or leave it.", restore),
-    ".schema": Dot("[PATTERN]", "Show how tables were made.", _schema),
-    ".tables": Dot("[PATTERN]", "List tables and views.", _tables),
-    ".timer": Dot("on|off", "Say how long statements take.", _timer),
+DOT_COMMANDS: Final = {
+    ".backup": DotCommand("FILE", "Write the database, as it is at one moment, to a file.", back_up_database),
+    ".consistency": DotCommand("[LEVEL]", "linearizable, bounded(SECONDS) or local.", _consistency),
+    ".create": DotCommand("NAME", "Make a database and open it.", _create),
+    ".databases": DotCommand("", "List the databases.", _databases),
+    ".drop": DotCommand("NAME", "Drop a database with all that is in it.", _drop),
+    ".dump": DotCommand("[TABLE...]", "Print the database as SQL.", dump_database),
+    ".exit": DotCommand("", "Leave.", _quit),
+    ".explain": DotCommand("SQL", "Show how SQLite would run a statement.", _explain),
+    ".headers": DotCommand("on|off", "Whether to print the names of columns.", _headers),
+    ".help": DotCommand("", "Show this.", _help),
+    ".import": DotCommand("FILE TABLE", "Insert a CSV file, with or without a line of names.", import_csv),
+    ".mode": DotCommand("MODE", f"How to print rows: {', '.join(OUTPUT_MODES)}.", _mode),
+    ".open": DotCommand("NAME", "Open another database.", SqlShell.open),
+    ".quit": DotCommand("", "Leave.", _quit),
+    ".quota": DotCommand("NAME BYTES", "Limit the size of a database; 0 for no limit.", _quota),
+    ".read": DotCommand("FILE", "Run the statements of a file, all of them or none.", run_sql_file),
+    ".restore": DotCommand("FILE", "Replace the database by a file of SQLite, or leave it.", restore_database),
+    ".schema": DotCommand("[PATTERN]", "Show how tables were made.", _schema),
+    ".tables": DotCommand("[PATTERN]", "List tables and views.", _tables),
+    ".timer": DotCommand("on|off", "Say how long statements take.", _timer),
 }  # fmt: skip
 
 
-def run_dot(shell: Shell, line: str) -> None:
+def run_dot_command(shell: SqlShell, line: str) -> None:
     """Run a dot command. Raises UsageError for an unknown command or wrong arguments."""
     name, _, rest = line.partition(" ")
-    dot = DOTS.get(name)
+    dot = DOT_COMMANDS.get(name)
     if dot is None:
-        meant = nearest(name, DOTS, SQLITE3S_DOTS, likeness=0.75)
-        guess = f"did you mean {meant}? " if meant else ""
+        suggestion = closest_match(name, DOT_COMMANDS, SQLITE3_DOT_ALIASES, min_similarity=0.75)
+        guess = f"did you mean {suggestion}? " if suggestion else ""
         raise click.UsageError(f"no command {name}: {guess}.help lists them")
     try:
         words = [rest.strip()] if name == ".explain" else shlex.split(rest)
     except ValueError as error:
         raise click.UsageError(f"{name}: {error}") from None
-    least = sum(not word.startswith("[") for word in dot.arguments.split())
-    most = len(dot.arguments.split()) if "..." not in dot.arguments else len(words)
-    if not least <= len(words) <= most or "" in words:
+    min_words = sum(not word.startswith("[") for word in dot.arguments.split())
+    max_words = len(dot.arguments.split()) if "..." not in dot.arguments else len(words)
+    if not min_words <= len(words) <= max_words or "" in words:
         raise click.UsageError(f"usage: {name} {dot.arguments}".rstrip())
     dot.run(shell, *words)

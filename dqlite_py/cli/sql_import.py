@@ -21,84 +21,92 @@ import click
 from dqlite_py.records import dataclass
 
 SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
-LINES_ABOVE: Final = 3  # an error within these lines may be caused by a title
-LOOKED_AT: Final = 100  # to detect the separator
-WORKBOOKS: Final = (b"PK\3\4", b"\xd0\xcf\x11\xe0")  # of .xlsx and .ods, and of .xls
-SQLITE: Final = b"SQLite format 3"
+MAX_TITLE_LINES: Final = 3  # an error within these lines may be caused by a title
+SNIFFED_LINES: Final = 100  # to detect the separator
+WORKBOOK_MAGICS: Final = (b"PK\3\4", b"\xd0\xcf\x11\xe0")  # of .xlsx and .ods, and of .xls
+SQLITE_MAGIC: Final = b"SQLite format 3"
 UTF_8: Final = "utf-8-sig"  # with or without a byte order mark
-CELL_MAX: Final = 64 << 20  # a longer cell indicates an unclosed quote
-END: Final = "\0end"  # follows the last line, and is a cell of its own unless a quote is open
+MAX_CELL_CHARACTERS: Final = 64 << 20  # a longer cell indicates an unclosed quote
+END_SENTINEL: Final = (
+    "\0end"  # follows the last line, and is a cell of its own unless a quote is open
+)
 # Only numbers that survive a round trip through SQLite: not 007, +49, 1_000 or too many digits.
-INTEGER: Final = re.compile(r"-?(?:0|[1-9]\d{0,17})")
-REAL: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][-+]?\d{1,2})?")
-DIGITS_MAX: Final = 15
-WITH_COMMA: Final = re.compile(r"-?(?:0|[1-9]\d*|[1-9]\d?\d?(?:\.\d{3})+),\d+")  # 1.234,50
-NUMERIC: Final = re.compile(r"INT|REAL|FLOA|DOUB|NUM|DEC", re.IGNORECASE)
+INTEGER_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d{0,17})")
+REAL_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][-+]?\d{1,2})?")
+MAX_REAL_DIGITS: Final = 15
+DECIMAL_COMMA_PATTERN: Final = re.compile(
+    r"-?(?:0|[1-9]\d*|[1-9]\d?\d?(?:\.\d{3})+),\d+"
+)  # 1.234,50
+NUMERIC_TYPE_PATTERN: Final = re.compile(r"INT|REAL|FLOA|DOUB|NUM|DEC", re.IGNORECASE)
 # Text that a spreadsheet would run as a formula. Numbers and names such as @ann do not match.
-FORMULA: Final = r"(?=[=+@\t\r-])(?![-+][\d\s.,()/-]*\Z)(?!@[\w.]+\Z)"
-TO_MARK: Final = re.compile(f"'*{FORMULA}")
-MARKED: Final = re.compile(f"'+{FORMULA}")
+FORMULA_PATTERN: Final = r"(?=[=+@\t\r-])(?![-+][\d\s.,()/-]*\Z)(?!@[\w.]+\Z)"
+NEEDS_FORMULA_ESCAPE: Final = re.compile(f"'*{FORMULA_PATTERN}")
+HAS_FORMULA_ESCAPE: Final = re.compile(f"'+{FORMULA_PATTERN}")
 
 
-def as_text(cell: str) -> str:
+def escape_formula(cell: str) -> str:
     """Prefix a cell with an apostrophe if a spreadsheet would otherwise run it as a formula."""
-    return f"'{cell}" if TO_MARK.match(cell) else cell
+    return f"'{cell}" if NEEDS_FORMULA_ESCAPE.match(cell) else cell
 
 
-def from_text(cell: str) -> str:
+def unescape_formula(cell: str) -> str:
     """Remove the apostrophe that ``escape_formula`` added."""
-    return cell[1:] if MARKED.match(cell) else cell
+    return cell[1:] if HAS_FORMULA_ESCAPE.match(cell) else cell
 
 
 @dataclass(slots=True)
-class Sheet:
+class CsvFile:
     """The format and columns of a CSV file, as detected by a first pass over it."""
 
     path: str
     encoding: str
     separator: str
-    names: list[str]
+    column_names: list[str]
     has_heading: bool
-    types: list[str] = field(default_factory=list)  # inferred, for creating a table
-    short_lines: int = 0  # lines with fewer cells than there are columns
+    column_types: list[str] = field(default_factory=list)  # inferred, for creating a table
+    short_line_count: int = 0  # lines with fewer cells than there are columns
 
-    def rows(self, told: Callable[[int], Any] = lambda _: None) -> Iterator[list[str]]:
+    def rows(self, on_progress: Callable[[int], Any] = lambda _: None) -> Iterator[list[str]]:
         """Yield the cells of each line below the heading. ``on_progress`` gets the file offset."""
-        lines = _lines(self.path, self.encoding, self.separator, told)
+        lines = _lines(self.path, self.encoding, self.separator, on_progress)
         for cells in islice(lines, int(self.has_heading), None):
-            if len(cells) > 1 or len(self.names) == 1 or cells[0].strip():  # skip blank lines
+            if (
+                len(cells) > 1 or len(self.column_names) == 1 or cells[0].strip()
+            ):  # skip blank lines
                 yield cells
 
     @property
     def remarks(self) -> list[str]:
         """Notes for the user about anything unusual in the file's format."""
-        found = [] if self.separator == "," else [f"separated by {SEPARATORS[self.separator]}"]
+        remarks = [] if self.separator == "," else [f"separated by {SEPARATORS[self.separator]}"]
         if not self.encoding.startswith("utf-8"):
-            found.append(f"in {self.encoding}")
+            remarks.append(f"in {self.encoding}")
         if not self.has_heading:
-            found.append("without a heading")
-        if self.short_lines:
-            found.append(f"{self.short_lines} of them with fewer cells than columns")
-        return found
+            remarks.append("without a heading")
+        if self.short_line_count:
+            remarks.append(f"{self.short_line_count} of them with fewer cells than columns")
+        return remarks
 
 
-def look_at(path: str, columns: Sequence[str]) -> Sheet:
+def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
     """Detect a CSV file's format, and validate it against ``columns`` (empty for a new table).
 
     Raises ClickException, with the line number, if the file cannot be imported.
     """
     with open(path, "rb") as file:
-        begins = file.read(len(SQLITE))
-    if begins.startswith(WORKBOOKS):
+        prefix = file.read(len(SQLITE_MAGIC))
+    if prefix.startswith(WORKBOOK_MAGICS):
         raise click.ClickException(f"{path}: a workbook: let the spreadsheet save it as CSV")
-    require_text(path, begins)
-    encoding = encoding_of(path)
-    separator = max(SEPARATORS, key=lambda one: _fits(path, encoding, one))
+    require_text(path, prefix)
+    encoding = detect_file_encoding(path)
+    separator = max(SEPARATORS, key=lambda one: _separator_score(path, encoding, one))
     first = next(_lines(path, encoding, separator), None)
     if first is None:
         raise click.ClickException(f"{path}: there is no line in it")
-    first = [from_text(cell) for cell in first]
-    has_heading = _is_heading(path, [as_number(cell, separator) for cell in first], columns)
+    first = [unescape_formula(cell) for cell in first]
+    has_heading = _is_heading(
+        path, [normalize_decimal_comma(cell, separator) for cell in first], columns
+    )
     first = [cell.strip() for cell in first]
     names = first if has_heading else list(columns) or [f"column{n + 1}" for n in range(len(first))]
     while has_heading and names and not names[-1]:  # separators at the end of each line
@@ -110,85 +118,85 @@ def look_at(path: str, columns: Sequence[str]) -> Sheet:
             remedy = "" if columns else "; if the line is a row, make the table first"
             why = f"the first line names two columns {name!r}: give each its own name{remedy}"
             raise click.ClickException(f"{path}: {why}")
-    sheet = Sheet(path, encoding, separator, names, has_heading)
-    sheet.types = _types(sheet)
+    sheet = CsvFile(path, encoding, separator, names, has_heading)
+    sheet.column_types = _infer_types(sheet)
     return sheet
 
 
-def require_text(path: str, begins: bytes) -> None:
+def require_text(path: str, prefix: bytes) -> None:
     """Raise ClickException if ``prefix``, the start of a file, is that of a SQLite database."""
-    if begins.startswith(SQLITE):
+    if prefix.startswith(SQLITE_MAGIC):
         raise click.ClickException(f"{path}: a database of SQLite: .restore FILE takes it")
 
 
-def as_number(cell: str, separator: str) -> str:
+def normalize_decimal_comma(cell: str, separator: str) -> str:
     """Convert 1.234,50 to 1234.50 in a file with semicolons. Other cells are unchanged."""
-    is_number = separator == ";" and WITH_COMMA.fullmatch(cell.strip())
+    is_number = separator == ";" and DECIMAL_COMMA_PATTERN.fullmatch(cell.strip())
     return cell.replace(".", "").replace(",", ".") if is_number else cell
 
 
-def fitted(
+def coerce_rows(
     rows: Iterator[list[str]], types: Sequence[str], separator: str
 ) -> Iterator[list[str | None]]:
     """Yield rows padded or cut to the table's columns. An empty numeric cell becomes NULL."""
-    numeric = [NUMERIC.search(one) is not None for one in types]
+    numeric = [NUMERIC_TYPE_PATTERN.search(one) is not None for one in types]
     for row in rows:
         cells = row[: len(types)] + [""] * (len(types) - len(row))
         yield [
             None
             if is_number and not cell.strip()
-            else from_text(as_number(cell, separator) if is_number else cell)
+            else unescape_formula(normalize_decimal_comma(cell, separator) if is_number else cell)
             for cell, is_number in zip(cells, numeric, strict=True)
         ]
 
 
-def encoding_of(path: str) -> str:
+def detect_file_encoding(path: str) -> str:
     """Return the text encoding of a file: UTF-16, UTF-8, or else Windows-1252."""
     with open(path, "rb") as file:
-        begins = file.read(1 << 10)
-        if (encoding := encoding_that_begins(begins)) != UTF_8:
+        prefix = file.read(1 << 10)
+        if (encoding := detect_encoding(prefix)) != UTF_8:
             return encoding
         decode = getincrementaldecoder("utf-8")().decode
         try:
-            decode(begins)
-            while piece := file.read(1 << 20):
-                decode(piece)
+            decode(prefix)
+            while chunk := file.read(1 << 20):
+                decode(chunk)
             decode(b"", final=True)
         except UnicodeDecodeError:
             return "cp1252"  # older spreadsheets
     return UTF_8
 
 
-def encoding_that_begins(begins: bytes) -> str:
+def detect_encoding(prefix: bytes) -> str:
     """Return the text encoding that a file's first bytes indicate: UTF-16, or else UTF-8."""
-    if begins.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+    if prefix.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return "utf-16"
     # In UTF-16, every second byte of Latin text is zero. A single zero byte proves nothing.
     for encoding, place in (("utf-16-le", 1), ("utf-16-be", 0)):
-        if 2 * begins[place::2].count(0) > len(begins[place::2]) > 0:
+        if 2 * prefix[place::2].count(0) > len(prefix[place::2]) > 0:
             return encoding
     return UTF_8
 
 
 def _lines(
-    path: str, encoding: str, separator: str, told: Callable[[int], Any] = lambda _: None
+    path: str, encoding: str, separator: str, on_progress: Callable[[int], Any] = lambda _: None
 ) -> Iterator[list[str]]:
     """Yield the cells of each line that is not empty."""
-    csv.field_size_limit(CELL_MAX)
+    csv.field_size_limit(MAX_CELL_CHARACTERS)
     with open(path, "rb") as raw, TextIOWrapper(raw, encoding, newline="") as text:
         above = len(re.findall(r"\Asep=.\s*\Z", text.readline()))  # Excel's separator hint
         if not above:
             text.seek(0)
-        reader = csv.reader(chain(text, [END]), delimiter=separator)
+        reader = csv.reader(chain(text, [END_SENTINEL]), delimiter=separator)
         begun = above + 1
         try:
             for cells in reader:
-                if cells == [END]:
+                if cells == [END_SENTINEL]:
                     return
-                if cells and cells[-1].endswith(END):
+                if cells and cells[-1].endswith(END_SENTINEL):
                     raise csv.Error("the file ends within a cell")
                 if any(cells):
-                    told(raw.tell())
+                    on_progress(raw.tell())
                     yield cells
                 begun = above + reader.line_num + 1
         except csv.Error as error:
@@ -196,11 +204,11 @@ def _lines(
             raise click.ClickException(f"{where}: {error}: is a quote left open?") from None
 
 
-def _fits(path: str, encoding: str, separator: str) -> tuple[int, int]:
+def _separator_score(path: str, encoding: str, separator: str) -> tuple[int, int]:
     """Score a separator: how many lines have as many cells as the first, and that cell count."""
     widths: list[int] = []
     with suppress(click.ClickException):  # the wrong separator can make a quote look unclosed
-        for cells in islice(_lines(path, encoding, separator), LOOKED_AT):
+        for cells in islice(_lines(path, encoding, separator), SNIFFED_LINES):
             widths.append(len(cells))  # noqa: PERF401 - those before the error count
     if not widths or widths[0] == 1:
         return 0, 0
@@ -209,7 +217,7 @@ def _fits(path: str, encoding: str, separator: str) -> tuple[int, int]:
 
 def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool:
     if not columns:
-        return not any(REAL.fullmatch(cell.strip()) for cell in first)
+        return not any(REAL_PATTERN.fullmatch(cell.strip()) for cell in first)
     known = {name.lower() for name in columns}
     named = [cell for cell in first if cell]
     strange = [cell for cell in named if cell.strip().lower() not in known]
@@ -220,9 +228,9 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
     return False
 
 
-def _types(sheet: Sheet) -> list[str]:
+def _infer_types(sheet: CsvFile) -> list[str]:
     """Infer the column types, and check that no line has too many cells."""
-    width = len(sheet.names)
+    width = len(sheet.column_names)
     integers, reals, seen = [True] * width, [True] * width, [False] * width
     # The decimal separators seen in each column.
     marks: list[set[str]] = [set() for _ in range(width)]
@@ -230,20 +238,20 @@ def _types(sheet: Sheet) -> list[str]:
         if any(cells[width:]):
             where = f"{sheet.path}: row {number}"
             why = f"{where} has {len(cells)} cells for {width} columns"
-            if number <= LINES_ABOVE:
+            if number <= MAX_TITLE_LINES:
                 why += ": the first line has to name the columns, with nothing above it"
             raise click.ClickException(why)
-        sheet.short_lines += len(cells) < width
+        sheet.short_line_count += len(cells) < width
         for at, cell in enumerate(cells[:width]):
             if reals[at] and (cell := cell.strip()):
                 marks[at].add("," if "," in cell else "." if "." in cell else "")
-                cell = as_number(cell, sheet.separator)
+                cell = normalize_decimal_comma(cell, sheet.separator)
                 seen[at] = True
                 digits = sum(map(str.isdigit, cell))
-                integers[at] = integers[at] and INTEGER.fullmatch(cell) is not None
+                integers[at] = integers[at] and INTEGER_PATTERN.fullmatch(cell) is not None
                 reals[at] = integers[at] or (
-                    REAL.fullmatch(cell) is not None
-                    and digits <= DIGITS_MAX
+                    REAL_PATTERN.fullmatch(cell) is not None
+                    and digits <= MAX_REAL_DIGITS
                     # Next to 1,50, the dot in 2.500 may mark thousands.
                     and not marks[at] >= {",", "."}
                 )

@@ -8,13 +8,13 @@ from codecs import getincrementaldecoder
 from collections.abc import Iterator
 from typing import Final, TextIO
 
-from dqlite_py.cli.sql_import import encoding_that_begins
-from dqlite_py.cli.sql_script import PAUSE
+from dqlite_py.cli.sql_import import detect_encoding
+from dqlite_py.cli.sql_script import INPUT_PAUSE
 
 READ_BYTES: Final = 64 << 10
 
 
-def lines_of(source: TextIO) -> Iterator[str]:
+def read_lines(source: TextIO) -> Iterator[str]:
     """Yield the lines of ``source``, and INPUT_PAUSE whenever the next read would block.
 
     UTF-16, a byte order mark and CRLF are recognized. Raises UnicodeDecodeError.
@@ -23,7 +23,7 @@ def lines_of(source: TextIO) -> Iterator[str]:
     if not isinstance(raw, io.BufferedReader):
         yield from source
         return
-    characters = getincrementaldecoder(encoding_that_begins(raw.peek(4)))()
+    characters = getincrementaldecoder(detect_encoding(raw.peek(4)))()
     decoder = io.IncrementalNewlineDecoder(characters, translate=True)
     unfinished: list[str] = []
     while chunk := raw.read1(READ_BYTES):
@@ -33,5 +33,5 @@ def lines_of(source: TextIO) -> Iterator[str]:
             unfinished = []
         unfinished.append(rest)
         if not select.select([raw], [], [], 0)[0]:
-            yield PAUSE
+            yield INPUT_PAUSE
     yield "".join([*unfinished, decoder.decode(b"", final=True)])

@@ -24,17 +24,17 @@ KEYWORDS = """
     NULL ON OR ORDER OVER PARTITION PRIMARY REFERENCES RETURNING ROLLBACK SELECT SET TABLE THEN
     TRIGGER UNION UNIQUE UPDATE VALUES VIEW WHEN WHERE WITH
 """  # fmt: skip
-WORD = re.compile(r"[.\w]+")
-DOTLESS = re.compile(r"\s*(exit|help|quit)\s*;?\s*", re.IGNORECASE)
+WORD_PATTERN = re.compile(r"[.\w]+")
+DOTLESS_COMMAND_PATTERN = re.compile(r"\s*(exit|help|quit)\s*;?\s*", re.IGNORECASE)
 
 
-def meant(text: str) -> str:
+def add_missing_dot(text: str) -> str:
     """Turn a bare ``exit``, ``help`` or ``quit`` into its dot command; leave other text as is."""
-    found = DOTLESS.fullmatch(text)
-    return f".{found[1].lower()}" if found else text
+    match = DOTLESS_COMMAND_PATTERN.fullmatch(text)
+    return f".{match[1].lower()}" if match else text
 
 
-class Words(Completer):
+class SqlCompleter(Completer):
     """Completes dot commands at the start of a line, and elsewhere schema names and keywords."""
 
     def __init__(self, commands: Iterable[str], names: Callable[[], Iterable[str]]) -> None:
@@ -46,7 +46,7 @@ class Words(Completer):
     ) -> Iterable[Completion]:
         """Yield the completions of the word before the cursor."""
         del complete_event
-        begun = document.get_word_before_cursor(pattern=WORD)
+        begun = document.get_word_before_cursor(pattern=WORD_PATTERN)
         if document.text_before_cursor.startswith(".") and " " not in document.text_before_cursor:
             words: Iterable[str] = self._commands
         else:
@@ -90,7 +90,7 @@ def open_prompt(completer: Completer) -> PromptSession[str]:
 
     @keys.add("enter")
     def _(event: KeyPressEvent) -> None:
-        text = meant(event.current_buffer.text)
+        text = add_missing_dot(event.current_buffer.text)
         if text.startswith(".") or sqltext.is_complete(text):
             event.current_buffer.validate_and_handle()
         else:

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from dqlite_py import sqltext
-from dqlite_py.client.pragmas import SWITCHES
-from dqlite_py.sqltext import is_on, parted
+from dqlite_py.client.pragmas import CONNECTION_PRAGMAS
+from dqlite_py.sqltext import is_pragma_on, parse_pragma
 
-TRANSACTIONS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
+TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
 
 
 def first_transaction(text: str) -> list[str]:
@@ -19,19 +19,19 @@ def first_transaction(text: str) -> list[str]:
     Returns none if the script enables a pragma that changes how statements behave, because the dry
     run could then reject valid SQL.
     """
-    parts = [part for part in sqltext.split(text) if sqltext.verb(part)]
-    pragmas = [parted(part) for part in parts if sqltext.verb(part) == "PRAGMA"]
-    if any(name in SWITCHES and is_on(value or "") for name, value in pragmas):
+    parts = [part for part in sqltext.split_statements(text) if sqltext.statement_verb(part)]
+    pragmas = [parse_pragma(part) for part in parts if sqltext.statement_verb(part) == "PRAGMA"]
+    if any(name in CONNECTION_PRAGMAS and is_pragma_on(value or "") for name, value in pragmas):
         return []
-    parts = [part for part in parts if sqltext.verb(part) != "PRAGMA"]
-    verbs = [sqltext.verb(part) for part in parts]
-    ends = (number for number, verb in enumerate(verbs) if number and verb in TRANSACTIONS)
-    if verbs and verbs[0] in TRANSACTIONS:
+    parts = [part for part in parts if sqltext.statement_verb(part) != "PRAGMA"]
+    verbs = [sqltext.statement_verb(part) for part in parts]
+    ends = (number for number, verb in enumerate(verbs) if number and verb in TRANSACTION_VERBS)
+    if verbs and verbs[0] in TRANSACTION_VERBS:
         return parts[1 : next(ends, len(parts))]
     return parts if next(ends, 0) == 0 else parts[:1]
 
 
-def beginning(texts: Iterable[tuple[int, str]], characters: int) -> str:
+def leading_statements(texts: Iterable[tuple[int, str]], characters: int) -> str:
     """Return the first statements of a script, until they total at least ``characters``."""
     taken = []
     for _, text in texts:
@@ -42,23 +42,23 @@ def beginning(texts: Iterable[tuple[int, str]], characters: int) -> str:
     return "".join(taken)
 
 
-PAUSE: Final = ""
+INPUT_PAUSE: Final = ""
 """Takes the place of a line when input stalls, so that buffered statements run immediately."""
 
-CLOSERS: Final = {"/": "*/", "'": "'", '"': '"', "`": "`", "[": "]"}
+CLOSING_DELIMITERS: Final = {"/": "*/", "'": "'", '"': '"', "`": "`", "[": "]"}
 _SPACE: Final = re.compile(r"\s*+\Z")
 
 
-class Sql(str):
+class SingleStatement(str):
     """Text that is exactly one SQL statement, and never a dot command."""
 
 
-def whole(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+def split_input(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
     """Yield each command, statement and INPUT_PAUSE with the number of its first line."""
     splitter, number = _Splitter(), 0
     for line in lines:
-        number += line != PAUSE
-        if line == PAUSE or (splitter.is_idle and line.lstrip().startswith(".")):
+        number += line != INPUT_PAUSE
+        if line == INPUT_PAUSE or (splitter.is_idle and line.lstrip().startswith(".")):
             yield number, line
         else:
             yield from splitter.feed(number, line)
@@ -88,7 +88,7 @@ class _Splitter:
             ends = (
                 sqltext.TRIGGER_END.match(part)
                 if self._trigger
-                else not sqltext.TRIGGER.match(part)
+                else not sqltext.CREATE_TRIGGER.match(part)
             )
             self._trigger.append(part)
             if ends:
@@ -102,7 +102,7 @@ class _Splitter:
         text = "".join(self._trigger + self._parts)
         self._parts, self._trigger = [], []
         if not sqltext.is_empty(text.rstrip()):
-            yield self._first_line, Sql(text)
+            yield self._first_line, SingleStatement(text)
 
     def _add(self, number: int, text: str) -> None:
         if self.is_idle:
@@ -123,7 +123,7 @@ class _Splitter:
             at = plain.end()
             if at == len(line):
                 return
-            self._closer = CLOSERS.get(line[at], "")
+            self._closer = CLOSING_DELIMITERS.get(line[at], "")
             at += len(self._closer) or 1
             if not self._closer:
                 yield at

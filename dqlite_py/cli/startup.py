@@ -6,11 +6,11 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-COMPLETING = "_DQLITE_PY_COMPLETE"  # a shell sets this variable to request completions
+COMPLETION_ENV_VARIABLE = "_DQLITE_PY_COMPLETE"  # a shell sets this variable to request completions
 
 
 @contextmanager
-def collector_spared() -> Iterator[None]:
+def relaxed_gc() -> Iterator[None]:
     """Run the garbage collector rarely during imports, which saves a tenth of the startup time."""
     usual = gc.get_threshold()
     gc.set_threshold(2_500, 1_000, 1_000)

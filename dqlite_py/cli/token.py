@@ -11,18 +11,18 @@ from pathlib import Path
 
 import click
 
-from dqlite_py.cli.nearest import GuidedCommand, GuidedGroup
+from dqlite_py.cli.nearest import SuggestingCommand, SuggestingGroup
 from dqlite_py.cluster import rotation
-from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, common_names, is_managed_name
-from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, Token
+from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, common_names, is_managed_ca_name
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import AUTHORITY_FILE, PKI_DIRECTORY, TOKEN_FILE
+from dqlite_py.journal.datadir import CA_BUNDLE_FILE, PKI_DIRECTORY, TOKEN_FILE
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
 
-SHOWN_MAX = 3
+MAX_SUGGESTED_DIRECTORIES = 3
 
 
 data_dir_option = click.option(
@@ -34,7 +34,7 @@ data_dir_option = click.option(
 )
 
 
-class TokenGroup(GuidedGroup, GuidedCommand):
+class TokenGroup(SuggestingGroup, SuggestingCommand):
     """A click group that also runs without a subcommand, and so suggests options too."""
 
 
@@ -50,23 +50,23 @@ def command(ctx: click.Context, data_dir: str, generate: bool) -> None:
     if ctx.invoked_subcommand is not None:
         return
     if generate:
-        click.echo(Token.generate(secrets.token_bytes).text)
+        click.echo(ClusterToken.generate(secrets.token_bytes).text)
         return
     path = Path(os.path.abspath(data_dir))
     try:
         data = (path / TOKEN_FILE).read_bytes()
-        authority = _authority(path / PKI_DIRECTORY / AUTHORITY_FILE)
+        authority = _authority(path / PKI_DIRECTORY / CA_BUNDLE_FILE)
     except OSError as error:
-        raise StartRefused(reason=_obstacle(path, error)) from None
-    token = Token.parse(token_file.decode(str(path / TOKEN_FILE), data))
-    click.echo(token.pinned_to(authority))
+        raise StartRefused(reason=_explain_unreadable(path, error)) from None
+    token = ClusterToken.parse(token_file.decode(str(path / TOKEN_FILE), data))
+    click.echo(token.with_ca_pin(authority))
 
 
 @command.command("rotate")
 @data_dir_option
 @click.option("--new-token", metavar="SECRET", help="The new one. [default: make one]")
 @click.option("--new-token-file", metavar="FILE", help="File that holds it.")
-def rotate(data_dir: str, new_token: str | None, new_token_file: str | None) -> None:
+def rotate_command(data_dir: str, new_token: str | None, new_token_file: str | None) -> None:
     """Change the secret of a running cluster, on each server in turn.
 
     The server takes the new one at its next start, and the former one too until `token forget`.
@@ -75,13 +75,13 @@ def rotate(data_dir: str, new_token: str | None, new_token_file: str | None) -> 
         raise click.UsageError("give --new-token or --new-token-file, not both")
     try:
         given = read_token(new_token_file) if new_token_file else new_token
-        token = Token.parse(given) if given else Token.generate(secrets.token_bytes)
+        token = ClusterToken.parse(given) if given else ClusterToken.generate(secrets.token_bytes)
     except InvalidSetting as error:
         option = "new-token-file" if new_token_file else "new-token"
         raise InvalidSetting(setting=option, reason=error.reason) from None
     path = Path(os.path.abspath(data_dir))
     with _as_owner(path):
-        rotation.rotate(str(path), token)
+        rotation.rotate_token(str(path), token)
     click.echo(token.text)
     for line in (
         "This is the new secret. Restart this server, and wait until it is ready.",
@@ -92,10 +92,10 @@ def rotate(data_dir: str, new_token: str | None, new_token_file: str | None) -> 
     _warn_of_ca(path, token)
 
 
-def _warn_of_ca(path: Path, token: Token | None) -> None:
+def _warn_of_ca(path: Path, token: ClusterToken | None) -> None:
     """Warn that a new token does not revoke the CA access that the former token gave."""
-    names = common_names(str(path / PKI_DIRECTORY / AUTHORITY_FILE))
-    if not any(map(is_managed_name, names)):
+    names = common_names(str(path / PKI_DIRECTORY / CA_BUNDLE_FILE))
+    if not any(map(is_managed_ca_name, names)):
         return
     if DERIVED_CA_NAME in names:
         cause = "The CA's key derives from the cluster's first token, which can still sign"
@@ -117,11 +117,11 @@ def _warn_of_ca(path: Path, token: Token | None) -> None:
 
 @command.command("forget")
 @data_dir_option
-def forget(data_dir: str) -> None:
+def forget_command(data_dir: str) -> None:
     """Take the former secret no more, once all servers have the new one."""
     path = Path(os.path.abspath(data_dir))
     with _as_owner(path):
-        had = rotation.forget(str(path))
+        had = rotation.forget_former_token(str(path))
     click.echo("Restart this server." if had else "There is no former secret here.")
     if had:
         _warn_of_ca(path, None)
@@ -136,7 +136,7 @@ def _as_owner(path: Path) -> Iterator[None]:
                 raise PermissionError
             yield
     except OSError as error:
-        raise StartRefused(reason=_obstacle(path, error)) from None
+        raise StartRefused(reason=_explain_unreadable(path, error)) from None
 
 
 def _authority(path: Path) -> bytes:
@@ -146,7 +146,7 @@ def _authority(path: Path) -> bytes:
         return b""
 
 
-def _obstacle(path: Path, error: OSError) -> str:
+def _explain_unreadable(path: Path, error: OSError) -> str:
     """Return why the token below ``path`` cannot be read, and what to do about it."""
     shown = printable(str(path))
     if isinstance(error, PermissionError):
@@ -177,10 +177,10 @@ def _owner(path: Path) -> str:
     return "its owner"
 
 
-def _data_dirs(folder: Path) -> list[str]:
+def _data_dirs(parent: Path) -> list[str]:
     """Return ``--data-dir`` flags for the first few data directories inside a directory."""
     try:
-        found = sorted(one.parent for one in folder.glob(f"*/{TOKEN_FILE}"))
+        candidates = sorted(one.parent for one in parent.glob(f"*/{TOKEN_FILE}"))
     except OSError:
         return []
-    return [f"--data-dir {printable(str(one))}" for one in found[:SHOWN_MAX]]
+    return [f"--data-dir {printable(str(one))}" for one in candidates[:MAX_SUGGESTED_DIRECTORIES]]

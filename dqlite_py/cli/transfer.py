@@ -14,9 +14,14 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.endpoints import ClientTls, Target, connection_options, parse_endpoints
-from dqlite_py.cli.nearest import GuidedGroup
-from dqlite_py.cli.rpc import Conversation, Unanswered, call, told_members
+from dqlite_py.cli.endpoints import (
+    ClientTlsOptions,
+    ServerTarget,
+    connection_options,
+    parse_endpoints,
+)
+from dqlite_py.cli.nearest import SuggestingGroup
+from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_once, fetch_members
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.system.escaping import escape_controls
 from dqlite_py.transfer import (
@@ -29,16 +34,16 @@ from dqlite_py.transfer import (
     kine_sqlite,
     microk8s,
 )
-from dqlite_py.transfer.bolt import Bolt
-from dqlite_py.transfer.follower import Follower
-from dqlite_py.transfer.keyspace import Summary, Told
-from dqlite_py.transfer.kine_endpoints import ETCD_SCHEMES, SQLITE_SCHEMES, TlsFiles
+from dqlite_py.transfer.bolt import BoltReader
+from dqlite_py.transfer.follower import WatchFollower
+from dqlite_py.transfer.keyspace import KeyspaceSummary, ProgressCallback
+from dqlite_py.transfer.kine_endpoints import ETCD_SCHEMES, SQLITE_SCHEMES, DatastoreTlsFiles
 
-SNAPSHOT: Final = "/etcdserverpb.Maintenance/Snapshot"
-WATCH: Final = "/etcdserverpb.Watch/Watch"
-RANGE: Final = "/etcdserverpb.KV/Range"
-TIME_TO_LIVE: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
-RETRY_S: Final = 1.0
+SNAPSHOT_METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
+WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
+RANGE_METHOD: Final = "/etcdserverpb.KV/Range"
+TIME_TO_LIVE_METHOD: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
+RETRY_DELAY_S: Final = 1.0
 LIST_TIMEOUT_S: Final = 60.0  # for one page; kine counts all remaining keys for each
 _KINE_HAS_NO_SNAPSHOTS: Final = "snapshot is not supported"  # kine's error text
 _HOST_AND_PORT: Final = re.compile(r"[^/]+:[0-9]+")
@@ -53,18 +58,18 @@ _IDENTITY: Final = click.option(
 )
 
 
-@click.group("import", cls=GuidedGroup)
+@click.group("import", cls=SuggestingGroup)
 def import_command() -> None:
     """Make a snapshot of what k3s, etcd or MicroK8s keeps, for a new cluster."""
 
 
-@click.group("export", cls=GuidedGroup)
+@click.group("export", cls=SuggestingGroup)
 def export_command() -> None:
     """Make a file for k3s or etcd of a snapshot."""
 
 
 @contextmanager
-def _progress(rows: int, label: str) -> Iterator[Told]:
+def _progress(rows: int, label: str) -> Iterator[ProgressCallback]:
     """Show a progress bar for ``rows`` on standard error, if that is a terminal."""
     hidden = not sys.stderr.isatty()
     with click.progressbar(
@@ -97,21 +102,25 @@ def import_kine(
     postgres://USER:PASSWORD@HOST/DATABASE, mysql://USER:PASSWORD@tcp(HOST:PORT)/DATABASE,
     sqlite://PATH, or the URLs of an etcd or of a running kine.
     """
-    tls = TlsFiles(datastore_cafile, datastore_certfile, datastore_keyfile)
+    tls = DatastoreTlsFiles(datastore_cafile, datastore_certfile, datastore_keyfile)
     if bool(tls.certfile) != bool(tls.keyfile):
         raise click.UsageError("--datastore-certfile and --datastore-keyfile belong together")
-    with keyspace.scratch(snapshot) as folder:
+    with keyspace.work_directory(snapshot) as directory:
         if source.startswith(ETCD_SCHEMES):
-            summary = _take_server(source, ClientTls(tls.cafile, tls.certfile, tls.keyfile), folder)
+            summary = _import_from_server(
+                source, ClientTlsOptions(tls.cafile, tls.certfile, tls.keyfile), directory
+            )
         else:
-            summary = _take_table(_kine(source, tls, folder), folder)
-        keyspace.save(folder, snapshot)
-    _tell(snapshot, summary)
+            summary = _import_table(_kine(source, tls, directory), directory)
+        keyspace.save_snapshot(directory, snapshot)
+    _print_summary(snapshot, summary)
 
 
-def _kine(source: str, tls: TlsFiles, folder: str) -> AbstractContextManager[kine.Table]:
+def _kine(
+    source: str, tls: DatastoreTlsFiles, directory: str
+) -> AbstractContextManager[kine.KineTable]:
     if source.startswith(kine_servers.SCHEMES):
-        return kine_servers.opened(source, tls)
+        return kine_servers.open_table(source, tls)
     if source.startswith(SQLITE_SCHEMES):
         source = kine_endpoints.sqlite_path(source)
     elif "://" in source:  # only the scheme is repeated, because a password may follow
@@ -121,17 +130,19 @@ def _kine(source: str, tls: TlsFiles, folder: str) -> AbstractContextManager[kin
         )
     if any(tls):
         raise click.UsageError("the --datastore-* options do not apply to a SQLite file")
-    return kine_sqlite.opened(source, folder)
+    return kine_sqlite.open_table(source, directory)
 
 
-def _take_table(source: AbstractContextManager[kine.Table], folder: str) -> Summary:
+def _import_table(
+    source: AbstractContextManager[kine.KineTable], directory: str
+) -> KeyspaceSummary:
     """Fill a new keyspace in ``directory`` from a kine table."""
     with (
         source as table,
-        keyspace.created(folder) as session,
-        _progress(2 * table.rows, "imported") as told,
+        keyspace.create_keyspace(directory) as session,
+        _progress(2 * table.row_count, "imported") as on_progress,
     ):
-        return kine.take(table, session, told)
+        return kine.import_table(table, session, on_progress)
 
 
 @import_command.command("dqlite")
@@ -147,24 +158,26 @@ def import_dqlite(source: str, snapshot: str, cert: str, key: str) -> None:
     """
     if bool(cert) != bool(key):
         raise click.UsageError("--cert and --key belong together")
-    with keyspace.scratch(snapshot) as folder:
-        summary = _take_table(_dqlite(source, cert, key, folder), folder)
-        keyspace.save(folder, snapshot)
-    _tell(snapshot, summary)
+    with keyspace.work_directory(snapshot) as directory:
+        summary = _import_table(_dqlite(source, cert, key, directory), directory)
+        keyspace.save_snapshot(directory, snapshot)
+    _print_summary(snapshot, summary)
 
 
-def _dqlite(source: str, cert: str, key: str, folder: str) -> AbstractContextManager[kine.Table]:
+def _dqlite(
+    source: str, cert: str, key: str, directory: str
+) -> AbstractContextManager[kine.KineTable]:
     if os.path.isdir(source):
-        cluster = microk8s.cluster_in(source)
+        cluster = microk8s.read_cluster(source)
     elif _is_server(source):
-        cluster = microk8s.Cluster([address.strip() for address in source.split(",")])
+        cluster = microk8s.DqliteCluster([address.strip() for address in source.split(",")])
     elif cert:
         raise click.UsageError(f"{source} is neither a directory nor HOST:PORT, as --cert requires")
     else:
-        return microk8s.dump_opened(source, folder)
+        return microk8s.open_dump(source, directory)
     if cert:
         cluster = cluster._replace(cert=cert, key=key)
-    return microk8s.downloaded(cluster, folder, _warn)
+    return microk8s.download_table(cluster, directory, _warn)
 
 
 @import_command.command("etcd")
@@ -174,7 +187,7 @@ def _dqlite(source: str, cert: str, key: str, folder: str) -> AbstractContextMan
 @click.option("--follow", is_flag=True, help="Add each change at URL, until Ctrl-C is pressed.")
 @connection_options
 def import_etcd(
-    source: str, snapshot: str, skip_hash_check: bool, follow: bool, tls: ClientTls
+    source: str, snapshot: str, skip_hash_check: bool, follow: bool, tls: ClientTlsOptions
 ) -> None:
     """Make a snapshot from a running etcd, or from an etcd snapshot.
 
@@ -182,60 +195,68 @@ def import_etcd(
     """
     if follow and not _is_server(source):
         raise click.UsageError("--follow needs the URL of a running server")
-    with keyspace.scratch(snapshot) as folder:
+    with keyspace.work_directory(snapshot) as directory:
         if _is_server(source):
-            summary = _take_server(
-                source, tls, folder, follow=follow, skip_hash_check=skip_hash_check
+            summary = _import_from_server(
+                source, tls, directory, follow=follow, skip_hash_check=skip_hash_check
             )
         else:
-            path = etcd_file.unzipped(source, folder)
-            opened = etcd_file.opened(path, source, skip_hash_check=skip_hash_check)
-            summary = _take_etcd(opened, folder, followed=None)
-        keyspace.save(folder, snapshot)
-    _tell(snapshot, summary)
+            path = etcd_file.unzip_if_needed(source, directory)
+            opened = etcd_file.open_snapshot(path, source, skip_hash_check=skip_hash_check)
+            summary = _import_etcd_snapshot(opened, directory, followed=None)
+        keyspace.save_snapshot(directory, snapshot)
+    _print_summary(snapshot, summary)
 
 
 # The argument names the server.
 import_etcd.params = [one for one in import_etcd.params if one.name != "endpoints"]
 
 
-def _take_server(
-    urls: str, tls: ClientTls, folder: str, *, follow: bool = False, skip_hash_check: bool = False
-) -> Summary:
+def _import_from_server(
+    urls: str,
+    tls: ClientTlsOptions,
+    directory: str,
+    *,
+    follow: bool = False,
+    skip_hash_check: bool = False,
+) -> KeyspaceSummary:
     """Fill a new keyspace in ``directory`` from a running etcd or a running kine."""
-    target = _first_there(parse_endpoints(urls, tls))
+    target = _first_reachable(parse_endpoints(urls, tls))
     try:
-        path = _downloaded(target, folder)
-    except Unanswered as refusal:
-        if refusal.said != _KINE_HAS_NO_SNAPSHOTS:
+        path = _download_snapshot(target, directory)
+    except ServerCallFailed as refusal:
+        if refusal.cause != _KINE_HAS_NO_SNAPSHOTS:
             raise
         if follow:
             raise click.ClickException(f"{target} is kine, which cannot be followed") from None
-        return _take_listing(target, folder)
-    opened = etcd_file.opened(path, urls, skip_hash_check=skip_hash_check)
-    return _take_etcd(opened, folder, followed=target if follow else None)
+        return _import_listing(target, directory)
+    opened = etcd_file.open_snapshot(path, urls, skip_hash_check=skip_hash_check)
+    return _import_etcd_snapshot(opened, directory, followed=target if follow else None)
 
 
-def _take_listing(target: Target, folder: str) -> Summary:
-    with Conversation(target) as server:
+def _import_listing(target: ServerTarget, directory: str) -> KeyspaceSummary:
+    with ServerConnection(target) as server:
         list_keys = partial(
-            server.ask, RANGE, response_type=rpc_pb2.RangeResponse, timeout_s=LIST_TIMEOUT_S
+            server.call, RANGE_METHOD, response_type=rpc_pb2.RangeResponse, timeout_s=LIST_TIMEOUT_S
         )
-        path = kine_listing.download(str(target), list_keys, folder)
+        path = kine_listing.download_keys(str(target), list_keys, directory)
     _warn(f"{target} is kine, which serves no snapshots: all keys are imported, but no history")
-    return _take_table(kine_sqlite.opened(path, folder), folder)
+    return _import_table(kine_sqlite.open_table(path, directory), directory)
 
 
-def _take_etcd(
-    source: AbstractContextManager[Bolt], folder: str, *, followed: Target | None
-) -> Summary:
+def _import_etcd_snapshot(
+    source: AbstractContextManager[BoltReader], directory: str, *, followed: ServerTarget | None
+) -> KeyspaceSummary:
     """Fill a new keyspace from an etcd snapshot, and then from the changes at ``followed``."""
-    with keyspace.created(folder) as session:
-        with source as bolt, _progress(2 * etcd_file.count(bolt), "imported") as told:
-            compact_revision = etcd_file.take(bolt, session, told, _warn)
+    with keyspace.create_keyspace(directory) as session:
+        with (
+            source as bolt,
+            _progress(2 * etcd_file.count_changes(bolt), "imported") as on_progress,
+        ):
+            compact_revision = etcd_file.import_keyspace(bolt, session, on_progress, _warn)
         if followed is not None:
-            _follow(followed, Follower(session, compact_revision))
-        return keyspace.finish(session, compact_revision, compact_revision)
+            _follow(followed, WatchFollower(session, compact_revision))
+        return keyspace.finish_import(session, compact_revision, compact_revision)
 
 
 def _is_server(source: str) -> bool:
@@ -244,25 +265,25 @@ def _is_server(source: str) -> bool:
     return bare or source.startswith(ETCD_SCHEMES)
 
 
-def _first_there(targets: list[Target]) -> Target:
+def _first_reachable(targets: list[ServerTarget]) -> ServerTarget:
     """Return the first server that responds. k3s and API servers are configured with several."""
-    return targets[0] if len(targets) == 1 else told_members(targets)[0]
+    return targets[0] if len(targets) == 1 else fetch_members(targets)[0]
 
 
-def _downloaded(target: Target, folder: str) -> str:
+def _download_snapshot(target: ServerTarget, directory: str) -> str:
     """Download a server's snapshot to a new file in ``directory``, and return its path."""
-    path = os.path.join(folder, "downloaded.db")
+    path = os.path.join(directory, "downloaded.db")
     request = rpc_pb2.SnapshotRequest()
-    with Conversation(target) as server, open(path, "wb") as file:
-        pieces = server.listen(SNAPSHOT, request, rpc_pb2.SnapshotResponse)
-        first = next(pieces, rpc_pb2.SnapshotResponse())
-        with _progress(len(first.blob) + first.remaining_bytes, "downloaded") as told:
-            for piece in chain((first,), pieces):
-                told(file.write(piece.blob))
+    with ServerConnection(target) as server, open(path, "wb") as file:
+        chunks = server.call_streaming(SNAPSHOT_METHOD, request, rpc_pb2.SnapshotResponse)
+        first = next(chunks, rpc_pb2.SnapshotResponse())
+        with _progress(len(first.blob) + first.remaining_bytes, "downloaded") as on_progress:
+            for chunk in chain((first,), chunks):
+                on_progress(file.write(chunk.blob))
     return path
 
 
-def _follow(target: Target, follower: Follower) -> None:
+def _follow(target: ServerTarget, follower: WatchFollower) -> None:
     """Apply the server's changes until Ctrl-C is pressed, then catch up to its current revision."""
     click.echo(
         f"following {target} from revision {follower.revision}: let nothing write to it any more, "
@@ -272,14 +293,16 @@ def _follow(target: Target, follower: Follower) -> None:
     with suppress(KeyboardInterrupt):
         while True:
             try:
-                _listen(target, follower, sys.maxsize)
-            except Unanswered as gone:  # it may be restarting
+                _watch_until(target, follower, sys.maxsize)
+            except ServerCallFailed as gone:  # it may be restarting
                 click.echo(f"{escape_controls(gone.format_message())}; trying again", err=True)
-                time.sleep(RETRY_S)
+                time.sleep(RETRY_DELAY_S)
     try:
-        newest = call(target, RANGE, rpc_pb2.RangeRequest(key=b"\0"), rpc_pb2.RangeResponse)
-        _listen(target, follower, newest.header.revision)
-    except Unanswered:
+        newest = call_once(
+            target, RANGE_METHOD, rpc_pb2.RangeRequest(key=b"\0"), rpc_pb2.RangeResponse
+        )
+        _watch_until(target, follower, newest.header.revision)
+    except ServerCallFailed:
         click.echo(
             f"{target} does not answer: whether it has changes after revision {follower.revision} "
             "is not known",
@@ -287,38 +310,40 @@ def _follow(target: Target, follower: Follower) -> None:
         )
 
 
-def _listen(target: Target, follower: Follower, revision: int) -> None:
+def _watch_until(target: ServerTarget, follower: WatchFollower, revision: int) -> None:
     """Watch the server and apply its changes up to ``revision``. Raises ServerCallFailed."""
-    with Conversation(target) as server:
+    with ServerConnection(target) as server:
         while follower.revision < revision:
             create = rpc_pb2.WatchCreateRequest(
                 key=b"\0", range_end=b"\0", start_revision=follower.revision + 1
             )
             request = rpc_pb2.WatchRequest(create_request=create)
-            for answer in server.listen(WATCH, request, rpc_pb2.WatchResponse):
-                if answer.canceled:
+            for response in server.call_streaming(WATCH_METHOD, request, rpc_pb2.WatchResponse):
+                if response.canceled:
                     raise click.ClickException(
                         f"{target} has compacted what comes after revision {follower.revision}: "
                         "begin anew"
                     )
-                for lease in follower.new_leases(answer.events):
-                    asked = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
-                    found = server.ask(TIME_TO_LIVE, asked, rpc_pb2.LeaseTimeToLiveResponse)
+                for lease in follower.unknown_leases(response.events):
+                    ttl_request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
+                    ttl_response = server.call(
+                        TIME_TO_LIVE_METHOD, ttl_request, rpc_pb2.LeaseTimeToLiveResponse
+                    )
                     # Otherwise it has expired, and its keys' deletions follow.
-                    if found.grantedTTL > 0:
-                        follower.grant(lease, found.grantedTTL)
-                if answer.events:
-                    follower.take(answer.events)
+                    if ttl_response.grantedTTL > 0:
+                        follower.add_lease(lease, ttl_response.grantedTTL)
+                if response.events:
+                    follower.apply_events(response.events)
                 if follower.revision >= revision:
                     return
-            time.sleep(RETRY_S)
+            time.sleep(RETRY_DELAY_S)
 
 
-def _keys(summary: Summary) -> str:
+def _keys(summary: KeyspaceSummary) -> str:
     return f"{summary.keys} key{'s' * (summary.keys != 1)} at revision {summary.revision}"
 
 
-def _tell(snapshot: str, summary: Summary) -> None:
+def _print_summary(snapshot: str, summary: KeyspaceSummary) -> None:
     """Print what was imported, and the next step."""
     compacted = f", compacted at {summary.compact_revision}" if summary.compact_revision else ""
     click.echo(
@@ -336,11 +361,11 @@ def _tell(snapshot: str, summary: Summary) -> None:
 def export_kine(snapshot: str, target: str, identity_files: tuple[str, ...]) -> None:
     """Write a snapshot's keys as a database for k3s, to be put in the place of its own."""
     with (
-        keyspace.scratch(target) as folder,
-        keyspace.unpacked(snapshot, folder, identity_files) as session,
-        _progress(2 * keyspace.count(session), "exported") as told,
+        keyspace.work_directory(target) as directory,
+        keyspace.open_from_snapshot(snapshot, directory, identity_files) as session,
+        _progress(2 * keyspace.count_changes(session), "exported") as on_progress,
     ):
-        rows = kine_sqlite.write(session, folder, target, told)
+        rows = kine_sqlite.export_keyspace(session, directory, target, on_progress)
     click.echo(f"{target}: {rows} rows")
 
 
@@ -351,10 +376,10 @@ def export_kine(snapshot: str, target: str, identity_files: tuple[str, ...]) -> 
 def export_etcd(snapshot: str, target: str, identity_files: tuple[str, ...]) -> None:
     """Write a snapshot's keys, leases and users for `etcdutl snapshot restore`."""
     with (
-        keyspace.scratch(target) as folder,
-        keyspace.unpacked(snapshot, folder, identity_files) as session,
-        _progress(2 * keyspace.count(session), "exported") as told,
+        keyspace.work_directory(target) as directory,
+        keyspace.open_from_snapshot(snapshot, directory, identity_files) as session,
+        _progress(2 * keyspace.count_changes(session), "exported") as on_progress,
     ):
-        summary = keyspace.summary(session)
-        etcd_file.write(session, folder, target, told, _warn)
+        summary = keyspace.summarize(session)
+        etcd_file.export_keyspace(session, directory, target, on_progress, _warn)
     click.echo(f"{target}: {_keys(summary)}")

@@ -21,14 +21,14 @@ from dqlite_py.errors import DqliteError, StartRefused
 from dqlite_py.server.witness import run_witness
 from dqlite_py.system import memory
 from dqlite_py.system.memory_file import memory_file
-from dqlite_py.system.notify import ServiceManager
+from dqlite_py.system.notify import SystemdNotifier
 
 log = logging.getLogger(__name__)
 
-REPORT_S = 5.0  # or half of systemd's watchdog timeout, if that is less
+NOTIFY_INTERVAL_S = 5.0  # or half of systemd's watchdog timeout, if that is less
 
 
-def become(flags: Mapping[str, Any], file: Mapping[str, Any]) -> NoReturn:
+def exec_witness(flags: Mapping[str, Any], file: Mapping[str, Any]) -> NoReturn:
     """Replace this process by the witness process.
 
     The settings may contain a secret, so they are passed in a memory file and not as arguments.
@@ -42,37 +42,37 @@ def become(flags: Mapping[str, Any], file: Mapping[str, Any]) -> NoReturn:
 
 
 async def _run(config: ServerConfig) -> int:
-    stop, is_ready, manager = asyncio.Event(), asyncio.Event(), ServiceManager(os.environ)
+    stop, is_ready, manager = asyncio.Event(), asyncio.Event(), SystemdNotifier(os.environ)
 
-    def tell() -> None:
+    def notify_systemd() -> None:
         state = {"READY": 1} if is_ready.is_set() else {"EXTEND_TIMEOUT_USEC": 60_000_000}
-        manager.tell(**state, STATUS="witness", WATCHDOG=1)
+        manager.notify(**state, STATUS="witness", WATCHDOG=1)
 
     async def report() -> None:
-        while manager.listens:
-            tell()
-            await asyncio.sleep(min(manager.watchdog_s / 2, REPORT_S))
+        while manager.is_enabled:
+            notify_systemd()
+            await asyncio.sleep(min(manager.watchdog_timeout_s / 2, NOTIFY_INTERVAL_S))
 
     def ready() -> None:
         is_ready.set()
-        tell()
+        notify_systemd()
         gc.collect()
         gc.freeze()
-        memory.return_free_pages()
+        memory.trim_heap()
 
-    def asked_to_stop(number: signal.Signals) -> None:
+    def on_stop_signal(number: signal.Signals) -> None:
         log.info("asked to stop", extra={"signal": number.name})
         stop.set()
 
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, asked_to_stop, number)
+        loop.add_signal_handler(number, on_stop_signal, number)
     loop.add_signal_handler(signal.SIGHUP, reopen_logs)
-    beside = [asyncio.ensure_future(one) for one in (report(), memory.keep_small())]
+    tasks = [asyncio.ensure_future(one) for one in (report(), memory.trim_heap_periodically())]
     try:
         return await run_witness(config, stop, ready)
     finally:
-        for task in beside:
+        for task in tasks:
             task.cancel()
 
 
@@ -81,7 +81,7 @@ def main() -> int:
     with os.fdopen(int(sys.argv[1]), "rb") as settings:
         flags, file = json.load(settings)
     config = load(flags, os.environ, file)
-    set_up_logging(config.observing)
+    set_up_logging(config.observability)
     try:
         return asyncio.run(_run(config))
     except StartRefused as error:

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from dqlite_py.client.aio import AsyncConnection, AsyncCursor
-from dqlite_py.client.connection import Connection, Cursor, opened
+from dqlite_py.client.connection import Connection, Cursor, open_connection
 from dqlite_py.client.exceptions import (
     DatabaseError,
     DataError,
@@ -31,7 +31,7 @@ from dqlite_py.client.exceptions import (
     Warning,  # noqa: A004 - PEP 249's name
 )
 from dqlite_py.client.rows import Row
-from dqlite_py.client.session import Session, open_async_session, open_session
+from dqlite_py.client.session import DriverSession, open_async_session, open_session
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.values import (
     BINARY,
@@ -69,7 +69,7 @@ sqlite_version_info: Final = (3, 50, 0)
 
 
 # The arguments that sqlite3.connect() accepts by position, in order.
-POSITIONS = (
+POSITIONAL_ARGUMENTS = (
     "timeout", "detect_types", "isolation_level", "check_same_thread", "factory",
     "cached_statements", "uri",
 )  # fmt: skip
@@ -86,9 +86,9 @@ def connect(url: str, *arguments: Any, **settings: Any) -> Connection:
     Raises InterfaceError for an invalid URL or setting, and OperationalError if no server responds
     in time or the database does not exist.
     """
-    settings = {**dict(zip(POSITIONS, arguments, strict=False)), **settings}
+    settings = {**dict(zip(POSITIONAL_ARGUMENTS, arguments, strict=False)), **settings}
     factory = settings.pop("factory", Connection)
-    return opened(open_session(_settings(url, settings)), factory)
+    return open_connection(open_session(_settings(url, settings)), factory)
 
 
 def aconnect(url: str, **settings: Any) -> Connecting:
@@ -97,8 +97,8 @@ def aconnect(url: str, **settings: Any) -> Connecting:
     ``async with`` commits (or rolls back after an exception) and closes the connection at the end
     of the block. The URL, the settings and the errors are those of ``connect``.
     """
-    given = _settings(url, settings)
-    return Connecting(lambda: open_async_session(given))
+    parsed = _settings(url, settings)
+    return Connecting(lambda: open_async_session(parsed))
 
 
 def _settings(url: str, more: dict[str, Any]) -> Settings:
@@ -114,7 +114,7 @@ class Connecting(Awaitable[AsyncConnection]):
     The session is created by calling ``opened`` inside the running event loop.
     """
 
-    def __init__(self, opened: Callable[[], Session]) -> None:
+    def __init__(self, opened: Callable[[], DriverSession]) -> None:
         self._opened = opened
         self._connection: AsyncConnection | None = None
 

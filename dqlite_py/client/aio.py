@@ -10,9 +10,9 @@ from typing import Any, Literal, Self, TypeVar
 from dqlite_py.client.blob import AsyncBlob
 from dqlite_py.client.connection import ConnectionProperties, CursorState, RowFactory
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.client.rows import Rows
+from dqlite_py.client.rows import ResultSet
 from dqlite_py.client.scripts import execute_script
-from dqlite_py.client.session import Session, Values
+from dqlite_py.client.session import DriverSession, ParameterValues
 
 T = TypeVar("T")
 
@@ -25,7 +25,7 @@ class AsyncConnection(ConnectionProperties):
     exception, and stays open.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: DriverSession) -> None:
         self.session = session
         self.turn = asyncio.Lock()  # serializes calls, so that responses match requests
         self.row_factory: RowFactory | None = None
@@ -33,25 +33,25 @@ class AsyncConnection(ConnectionProperties):
     @property
     def autocommit(self) -> int:
         """Whether each statement commits by itself; see ``Connection.autocommit``."""
-        return self.session.control
+        return self.session.autocommit_value
 
     async def set_autocommit(self, value: int) -> None:
         """Set ``autocommit``. Setting it to True commits the open transaction."""
         if value is True and not self.session.autocommit and self.in_transaction:
             await self.commit()
-        self.session.set_control(value)
+        self.session.set_autocommit_value(value)
 
     def cursor(self) -> AsyncCursor:
         """Return a new cursor."""
         return AsyncCursor(self)
 
     async def execute(
-        self, sql: str, parameters: Values = (), *, consistency: str | None = None
+        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
     ) -> AsyncCursor:
         """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
         return await self.cursor().execute(sql, parameters, consistency=consistency)
 
-    async def executemany(self, sql: str, parameters: Iterable[Values]) -> AsyncCursor:
+    async def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> AsyncCursor:
         """Run a write statement once for each item of ``parameters``, and return the new cursor."""
         return await self.cursor().executemany(sql, parameters)
 
@@ -72,7 +72,7 @@ class AsyncConnection(ConnectionProperties):
 
         See ``Connection.changes``.
         """
-        feed = AsyncFeed(self.session.servers.beside(), self.session.settings, tables, since)
+        feed = AsyncFeed(self.session.servers.clone(), self.session.settings, tables, since)
         return await feed.open()
 
     async def interrupt(self) -> None:
@@ -125,21 +125,21 @@ class AsyncCursor(CursorState):
         self.connection = connection
 
     async def execute(
-        self, sql: str, parameters: Values = (), *, consistency: str | None = None
+        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
     ) -> Self:
         """Run one statement, and return this cursor. See ``Cursor.execute``."""
-        self._show(await self._run(lambda s: s.execute(sql, parameters, consistency)))
+        self._set_result(await self._run(lambda s: s.execute(sql, parameters, consistency)))
         return self
 
-    async def executemany(self, sql: str, parameters: Iterable[Values]) -> Self:
+    async def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
         """Run a write statement once for each item of ``parameters``, all in one transaction."""
-        self._show(await self._run(lambda s: s.execute_many(sql, parameters)))
+        self._set_result(await self._run(lambda s: s.execute_many(sql, parameters)))
         return self
 
     async def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         await self._run(lambda s: execute_script(s, script))
-        self._show(Rows())
+        self._set_result(ResultSet())
         return self
 
     async def fetchone(self) -> Any:
@@ -148,28 +148,30 @@ class AsyncCursor(CursorState):
 
     async def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return the next ``size`` rows (default: ``arraysize``), or fewer if the result ends."""
-        return self._made(await self._open().take(self.arraysize if size is None else size))
+        return self._convert_rows(
+            await self._require_rows().fetch(self.arraysize if size is None else size)
+        )
 
     async def fetchall(self) -> list[Any]:
         """Return all remaining rows."""
-        return self._made(await self._open().take())
+        return self._convert_rows(await self._require_rows().fetch())
 
     async def close(self) -> None:
         """Close the cursor and discard its remaining rows. The cursor cannot be used again."""
-        self._end()
+        self._close_rows()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Any:
-        rows = self._open()
-        row = rows.take_here()
+        rows = self._require_rows()
+        row = rows.pop_buffered_row()
         if row is None:
-            found = await rows.take(1)
-            if not found:
+            fetched = await rows.fetch(1)
+            if not fetched:
                 raise StopAsyncIteration
-            row = found[0]
-        return self._made([row])[0] if self._shape or self.row_factory else row
+            row = fetched[0]
+        return self._convert_rows([row])[0] if self._convert_row or self.row_factory else row
 
     async def __aenter__(self) -> Self:
         return self
@@ -177,7 +179,7 @@ class AsyncCursor(CursorState):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _run(self, call: Callable[[Session], Coroutine[Any, Any, T]]) -> T:
-        self._forget()
+    async def _run(self, call: Callable[[DriverSession], Coroutine[Any, Any, T]]) -> T:
+        self._reset()
         async with self.connection.turn:
             return await call(self.connection.session)

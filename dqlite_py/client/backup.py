@@ -9,19 +9,15 @@ from contextlib import closing, suppress
 from typing import Any
 
 from dqlite_py.client.exceptions import OperationalError
-from dqlite_py.client.servers import Effect, Servers
-from dqlite_py.client.wire import (
-    BACKUP,
-    CallFailed,
-    Metadata,
-    Stream,
-    Wire,
-)
+from dqlite_py.client.servers import FailoverClient, Idempotency
+from dqlite_py.client.wire import BACKUP_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqltext import quote_identifier
 
 
-async def copy(servers: Servers, name: str, write: Callable[[bytes], Any]) -> None:
+async def download_database(
+    servers: FailoverClient, name: str, write: Callable[[bytes], Any]
+) -> None:
     """Download a consistent copy of a database file, and pass each chunk to ``write``.
 
     Raises OperationalError if the download is cut off or its checksum does not match. The data
@@ -29,29 +25,31 @@ async def copy(servers: Servers, name: str, write: Callable[[bytes], Any]) -> No
     """
     request = sql_pb2.BackupRequest(database=name)
 
-    async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
+    async def attempt(
+        transport: Transport, metadata: CallMetadata, left_s: float
+    ) -> tuple[CallStream, Any]:
         del left_s  # a download has no deadline
-        stream = await wire.listen(BACKUP, request, metadata)
+        stream = await transport.open_server_stream(BACKUP_RPC, request, metadata)
         return stream, await stream.receive()
 
-    stream, response = await servers.reach(once, Effect.NONE)
-    seen, told = hashlib.sha256(), b""
+    stream, response = await servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
+    digest, expected = hashlib.sha256(), b""
     while response is not None:
-        seen.update(response.data)
+        digest.update(response.data)
         write(response.data)
-        told = response.sha256
+        expected = response.sha256
         try:
             response = await stream.receive()
         except CallFailed as failure:
             raise OperationalError(f"the copy broke off: {failure.detail}") from None
-    if seen.digest() != told:
+    if digest.digest() != expected:
         raise OperationalError("the copy is damaged: its SHA-256 is not the one that was sent")
 
 
-def take_over(path: str) -> None:
+def drop_internal_tables(path: str) -> None:
     """Drop the server's internal tables from a downloaded database file."""
     # If the local SQLite is too old to read the file, the internal tables remain.
     with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(path)) as connection:
         names = "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB '_dqlite_*'"
         for (name,) in connection.execute(names).fetchall():
-            connection.execute(f"DROP TABLE {quoted(name)}")
+            connection.execute(f"DROP TABLE {quote_identifier(name)}")

@@ -9,13 +9,13 @@ from operator import index
 from typing import Any, Self
 
 from dqlite_py.client.exceptions import OperationalError, ProgrammingError
-from dqlite_py.client.pragmas import ERROR, READONLY
-from dqlite_py.client.session import REQUEST_MAX_BYTES, Session
-from dqlite_py.client.values import Verbatim
+from dqlite_py.client.pragmas import SQLITE_ERROR, SQLITE_READONLY
+from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.client.values import UnadaptedValue
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqltext import quote_identifier
 
-NOBODY_ELSE: AbstractAsyncContextManager[None] = nullcontext()
+NO_LOCK: AbstractAsyncContextManager[None] = nullcontext()
 
 
 class AsyncBlob:
@@ -27,11 +27,11 @@ class AsyncBlob:
 
     def __init__(
         self,
-        session: Session,
+        session: DriverSession,
         table: str,
         column: str,
         rowid: int,
-        turn: AbstractAsyncContextManager[Any] = NOBODY_ELSE,
+        lock: AbstractAsyncContextManager[Any] = NO_LOCK,
         *,
         readonly: bool = False,
     ) -> None:
@@ -39,11 +39,11 @@ class AsyncBlob:
         self._readonly = readonly
         self._closed = False
         self._session = session
-        self._turn = turn
-        self._at = sql_pb2.TransactRequest.WriteBlob(table=table, column=column, rowid=rowid)
-        self._query = f"FROM {quoted(table)} WHERE rowid = ?"
+        self._lock = lock
+        self._target = sql_pb2.TransactRequest.WriteBlob(table=table, column=column, rowid=rowid)
+        self._query = f"FROM {quote_identifier(table)} WHERE rowid = ?"
         # Qualify the column, because SQLite takes an unknown quoted name for a string.
-        self._value = f"{quoted(table)}.{quoted(column)}"
+        self._value = f"{quote_identifier(table)}.{quote_identifier(column)}"
         self._column = f"CAST({self._value} AS BLOB)"
         self._size = 0
         self._position = 0
@@ -54,9 +54,11 @@ class AsyncBlob:
         Raises OperationalError if the value is neither a blob nor text.
         """
         query = f"SELECT typeof({self._value}), length({self._column})"
-        kind, size = await self._ask(query, self._at.rowid)
+        kind, size = await self._fetch_row(query, self._target.rowid)
         if kind not in {"blob", "text"}:
-            raise OperationalError(f"cannot open value of type {kind}", ERROR, "SQLITE_ERROR")
+            raise OperationalError(
+                f"cannot open value of type {kind}", SQLITE_ERROR, "SQLITE_ERROR"
+            )
         self._size = size
         return self
 
@@ -67,13 +69,13 @@ class AsyncBlob:
         self._check_open()
         left = self._size - self._position
         end = self._position + (left if length < 0 else min(length, left))
-        pieces = []
-        for start in range(self._position, end, REQUEST_MAX_BYTES):
-            count = min(end - start, REQUEST_MAX_BYTES)
+        chunks = []
+        for start in range(self._position, end, MAX_REQUEST_BYTES):
+            count = min(end - start, MAX_REQUEST_BYTES)
             query = f"SELECT substr({self._column}, ?, ?)"
-            (piece,) = await self._ask(query, start + 1, count, self._at.rowid)
-            pieces.append(piece)
-        data = b"".join(pieces)
+            (chunk,) = await self._fetch_row(query, start + 1, count, self._target.rowid)
+            chunks.append(chunk)
+        data = b"".join(chunks)
         self._position = end  # last, so that an interrupted read can be repeated
         return data
 
@@ -84,12 +86,12 @@ class AsyncBlob:
         """
         self._check_open()
         if self._readonly:
-            raise OperationalError("the blob is readonly", READONLY, "SQLITE_READONLY")
+            raise OperationalError("the blob is readonly", SQLITE_READONLY, "SQLITE_READONLY")
         if self._position + len(data) > self._size:
             raise ValueError("data longer than blob length")
         if data:
-            async with self._turn:
-                await self._session.write_blob(self._pieces(data))
+            async with self._lock:
+                await self._session.write_blob(self._write_requests(data))
         self._position += len(data)
 
     def seek(self, offset: int, origin: int = io.SEEK_SET) -> None:
@@ -120,21 +122,23 @@ class AsyncBlob:
         if self._closed:
             raise ProgrammingError("Cannot operate on a closed blob.")  # sqlite3's text
 
-    def _pieces(self, data: bytes) -> Iterator[sql_pb2.TransactRequest.WriteBlob]:
-        for start in range(0, len(data), REQUEST_MAX_BYTES):
-            piece = data[start : start + REQUEST_MAX_BYTES]
-            request = sql_pb2.TransactRequest.WriteBlob(offset=self._position + start, data=piece)
-            request.MergeFrom(self._at)
+    def _write_requests(self, data: bytes) -> Iterator[sql_pb2.TransactRequest.WriteBlob]:
+        for start in range(0, len(data), MAX_REQUEST_BYTES):
+            chunk = data[start : start + MAX_REQUEST_BYTES]
+            request = sql_pb2.TransactRequest.WriteBlob(offset=self._position + start, data=chunk)
+            request.MergeFrom(self._target)
             yield request
 
-    async def _ask(self, query: str, *values: Any) -> tuple[Any, ...]:
-        parameters = [Verbatim(value) for value in values]
-        async with self._turn:
+    async def _fetch_row(self, query: str, *values: Any) -> tuple[Any, ...]:
+        parameters = [UnadaptedValue(value) for value in values]
+        async with self._lock:
             rows = await self._session.execute(f"{query} {self._query}", parameters)
-        found = await rows.take()
-        if not found or found[0][0] is None:
-            raise OperationalError(f"no such rowid: {self._at.rowid}", ERROR, "SQLITE_ERROR")
-        return found[0]
+        fetched = await rows.fetch()
+        if not fetched or fetched[0][0] is None:
+            raise OperationalError(
+                f"no such rowid: {self._target.rowid}", SQLITE_ERROR, "SQLITE_ERROR"
+            )
+        return fetched[0]
 
 
 class Blob:
@@ -168,44 +172,44 @@ class Blob:
     def __len__(self) -> int:
         return len(self._blob)
 
-    def __getitem__(self, place: int | slice) -> int | bytes:
-        if isinstance(place, slice):
-            places = range(*place.indices(len(self)))
-            if not places:
+    def __getitem__(self, position: int | slice) -> int | bytes:
+        if isinstance(position, slice):
+            positions = range(*position.indices(len(self)))
+            if not positions:
                 return b""
-            first = min(places[0], places[-1])
-            data = self._at(first, lambda: self.read(abs(places[-1] - places[0]) + 1))
-            return bytes(data[one - first] for one in places)
-        return self._at(self._index(place), lambda: self.read(1))[0]  # type: ignore[no-any-return]
+            first = min(positions[0], positions[-1])
+            data = self._at_offset(first, lambda: self.read(abs(positions[-1] - positions[0]) + 1))
+            return bytes(data[offset - first] for offset in positions)
+        return self._at_offset(self._index(position), lambda: self.read(1))[0]  # type: ignore[no-any-return]
 
-    def __setitem__(self, place: int | slice, value: Any) -> None:
-        if not isinstance(place, slice):
+    def __setitem__(self, position: int | slice, value: Any) -> None:
+        if not isinstance(position, slice):
             data = bytes([value])
-            self._at(self._index(place), lambda: self.write(data))
+            self._at_offset(self._index(position), lambda: self.write(data))
             return
-        places = range(*place.indices(len(self)))
+        positions = range(*position.indices(len(self)))
         data = bytes(memoryview(value))
-        if len(data) != len(places):
-            raise IndexError(f"a blob keeps its size: {len(places)} bytes go there")
-        if places.step == 1 and places:
-            self._at(places[0], lambda: self.write(data))
+        if len(data) != len(positions):
+            raise IndexError(f"a blob keeps its size: {len(positions)} bytes go there")
+        if positions.step == 1 and positions:
+            self._at_offset(positions[0], lambda: self.write(data))
             return
-        for one, byte in zip(places, data, strict=True):
-            self[one] = byte
+        for offset, byte in zip(positions, data, strict=True):
+            self[offset] = byte
 
-    def _index(self, place: Any) -> int:
-        found = index(place)
+    def _index(self, position: Any) -> int:
+        offset = index(position)
         size = len(self)
-        if not -size <= found < size:
+        if not -size <= offset < size:
             raise IndexError("Blob index out of range")
-        return found % size
+        return offset % size
 
-    def _at(self, place: int, act: Callable[[], Any]) -> Any:
+    def _at_offset(self, position: int, action: Callable[[], Any]) -> Any:
         """Run ``action`` at another position in the blob, then restore the current position."""
         before = self.tell()
-        self.seek(place)
+        self.seek(position)
         try:
-            return act()
+            return action()
         finally:
             self.seek(before)
 

@@ -16,21 +16,34 @@ from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.feed import AsyncFeed, Feed
 from dqlite_py.client.restore import consistent_copy
-from dqlite_py.client.rows import NO_ROWS, Description, Row, Rows
+from dqlite_py.client.rows import NO_ROWS, Description, ResultSet, Row
 from dqlite_py.client.scripts import execute_script
-from dqlite_py.client.session import Session, Values
-from dqlite_py.client.values import shape, without_type
-from dqlite_py.client.wire import finish
+from dqlite_py.client.session import DriverSession, ParameterValues
+from dqlite_py.client.values import make_row_converter, strip_column_type
+from dqlite_py.client.wire import run_blocking
 
 T = TypeVar("T")
-Run = Callable[[Coroutine[Any, Any, Any]], Any]
+CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
 RowFactory = Callable[[Any, tuple[Any, ...]], Any]
 # The values of getlimit(), indexed by category. The sizes of values and statements follow from the
 # size of a log entry. Databases cannot be attached, and queries get no worker threads.
-LIMITS: Final = (48 << 20, 4 << 20, 2000, 1000, 500, 250_000_000, 127, 0, 50_000, 32_766, 1000, 0)
+SQLITE_LIMITS: Final = (
+    48 << 20,
+    4 << 20,
+    2000,
+    1000,
+    500,
+    250_000_000,
+    127,
+    0,
+    50_000,
+    32_766,
+    1000,
+    0,
+)
 
 
-def _absent(name: str, instead: str) -> Callable[..., Never]:
+def _unsupported(name: str, instead: str) -> Callable[..., Never]:
     def refuse(*_: Any, **__: Any) -> Never:
         raise exceptions.NotSupportedError(f"{name}() is not there: {instead}")
 
@@ -38,15 +51,15 @@ def _absent(name: str, instead: str) -> Callable[..., Never]:
     return refuse
 
 
-_COPY = "backup() copies the database into one of sqlite3, which has it"
-_COMPUTE = f"select the values and compute with them here; or {_COPY}"
-_TUNED = "each server has its own"
+_USE_BACKUP_HINT = "backup() copies the database into one of sqlite3, which has it"
+_COMPUTE_HINT = f"select the values and compute with them here; or {_USE_BACKUP_HINT}"
+_PER_SERVER_HINT = "each server has its own"
 
 
 class ConnectionProperties:
     """The properties that ``Connection`` and ``AsyncConnection`` share."""
 
-    session: Session
+    session: DriverSession
 
     @property
     def text_factory(self) -> Any:
@@ -62,7 +75,7 @@ class ConnectionProperties:
         """The number of rows that this connection has inserted, updated or deleted since it was
         opened.
         """
-        return int(self.session.kept.state.total_changes)
+        return int(self.session.session_state.state.total_changes)
 
     @property
     def in_transaction(self) -> bool:
@@ -93,37 +106,37 @@ class Connection(ConnectionProperties):
     ProgrammingError = exceptions.ProgrammingError
     NotSupportedError = exceptions.NotSupportedError
 
-    def __init__(self, session: Session, run: Run = finish) -> None:
+    def __init__(self, session: DriverSession, run: CoroutineRunner = run_blocking) -> None:
         self.session = session
         self.row_factory: RowFactory | None = None
         self._run = run
-        self._turn = RLock()
-        self._waits = False
-        forks.watch(self)
+        self._lock = RLock()
+        self._is_waiting = False
+        forks.register_fork_listener(self)
 
     def leave_behind(self) -> None:
         """Reset the lock in a forked child, because a thread of the parent may have held it.
 
         The driver calls this method itself after a fork.
         """
-        self._turn, self._waits = RLock(), False
+        self._lock, self._is_waiting = RLock(), False
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run one of the driver's coroutines under the connection's lock, and return its result.
 
         This method is meant for the driver's own cursors and blobs.
         """
-        if self._run is not finish:  # a greenlet runner uses only one thread
+        if self._run is not run_blocking:  # a greenlet runner uses only one thread
             return self._run(work)
-        with self._turn:
-            if self._waits:  # re-entered by a signal handler or callback on this thread
+        with self._lock:
+            if self._is_waiting:  # re-entered by a signal handler or callback on this thread
                 work.close()
                 raise exceptions.ProgrammingError("the connection waits for a server: use another")
-            self._waits = True
+            self._is_waiting = True
             try:
-                return finish(work)
+                return run_blocking(work)
             finally:
-                self._waits = False
+                self._is_waiting = False
 
     @property
     def autocommit(self) -> int:
@@ -135,13 +148,13 @@ class Connection(ConnectionProperties):
         (``LEGACY_TRANSACTION_CONTROL``), as in ``sqlite3``. Unlike there, that value is falsy while
         writes begin transactions.
         """
-        return self.session.control
+        return self.session.autocommit_value
 
     @autocommit.setter
     def autocommit(self, value: int) -> None:
         if value is True and not self.session.autocommit and self.in_transaction:
             self.commit()
-        self.session.set_control(value)
+        self.session.set_autocommit_value(value)
 
     @property
     def isolation_level(self) -> str | None:
@@ -171,17 +184,17 @@ class Connection(ConnectionProperties):
     def cursor(self, factory: Any = None) -> Any:
         """Return a new cursor. If ``factory`` is given, return ``factory(connection)`` instead."""
         if self.session.closed:
-            raise exceptions.ProgrammingError(exceptions.CLOSED)
+            raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
         return Cursor(self) if factory is None else factory(self)
 
     def execute(
-        self, sql: str, parameters: Values = (), *, consistency: str | None = None
+        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
     ) -> Cursor:
         """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
         cursor: Cursor = self.cursor()
         return cursor.execute(sql, parameters, consistency=consistency)
 
-    def executemany(self, sql: str, parameters: Iterable[Values]) -> Cursor:
+    def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Cursor:
         """Run a write statement once for each item of ``parameters``, and return the new cursor."""
         cursor: Cursor = self.cursor()
         return cursor.executemany(sql, parameters)
@@ -218,7 +231,7 @@ class Connection(ConnectionProperties):
         change log is not enabled (``PRAGMA change_log``) or no longer reaches back to ``since``.
         ``AsyncFeed`` describes the guarantees.
         """
-        feed = AsyncFeed(self.session.servers.beside(), self.session.settings, tables, since)
+        feed = AsyncFeed(self.session.servers.clone(), self.session.settings, tables, since)
         return Feed(feed, self._run)
 
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:  # noqa: A002 - sqlite3's
@@ -231,11 +244,13 @@ class Connection(ConnectionProperties):
 
         with ExitStack() as stack:
             if self.in_transaction:
-                query = dump.through(self.session, self.run)
+                query = dump.session_query_function(self.session, self.run)
             else:
-                query = stack.enter_context(dump.reading(stack.enter_context(self._copied())))
-            names = (dump.matching(query, filter) or [""]) if filter else ()
-            yield from dump.in_transaction(dump.statements(query, names))
+                query = stack.enter_context(
+                    dump.open_query_function(stack.enter_context(self._temporary_copy()))
+                )
+            names = (dump.matching_names(query, filter) or [""]) if filter else ()
+            yield from dump.wrap_in_transaction(dump.dump_statements(query, names))
 
     def backup(self, target: sqlite3.Connection | Connection, **how: Any) -> None:
         """Copy a consistent snapshot of the committed database into ``target``.
@@ -245,7 +260,7 @@ class Connection(ConnectionProperties):
         """
         if target is self:
             raise ValueError("target cannot be the same connection instance")
-        with self._copied() as path, closing(sqlite3.connect(path)) as copy:
+        with self._temporary_copy() as path, closing(sqlite3.connect(path)) as copy:
             if isinstance(target, Connection):
                 target.restore(copy)
             else:
@@ -271,20 +286,20 @@ class Connection(ConnectionProperties):
             self.run(self.session.restore(path, told))
 
     @contextmanager
-    def _copied(self) -> Iterator[str]:
+    def _temporary_copy(self) -> Iterator[str]:
         with tempfile.NamedTemporaryFile(suffix=".sqlite") as file:
             session = self.session
             name = session.settings.database
-            self.run(backup.copy(session.servers, name, file.write))
+            self.run(backup.download_database(session.servers, name, file.write))
             file.flush()
-            backup.take_over(file.name)
+            backup.drop_internal_tables(file.name)
             yield file.name
 
     def getlimit(self, category: int) -> int:
         """Return one of SQLite's limits. Raises ProgrammingError for an unknown category."""
-        if not 0 <= category < len(LIMITS):
+        if not 0 <= category < len(SQLITE_LIMITS):
             raise exceptions.ProgrammingError("'category' is out of bounds")
-        return LIMITS[category]
+        return SQLITE_LIMITS[category]
 
     def set_trace_callback(self, callback: Callable[[str], Any] | None) -> None:
         """Call ``callback`` with the text of each statement, without its parameters; None disables
@@ -322,14 +337,16 @@ class Connection(ConnectionProperties):
         This works only on a connection from ``Node.connect``, for queries outside a transaction.
         Any other connection raises NotSupportedError.
         """
-        self._lending("create_function").function(name, narg, func, deterministic=deterministic)
+        self._app_functions("create_function").function(
+            name, narg, func, deterministic=deterministic
+        )
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
         """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
 
         The restrictions of ``create_function`` apply.
         """
-        self._lending("create_aggregate").aggregate(name, n_arg, aggregate_class)
+        self._app_functions("create_aggregate").set_aggregate(name, n_arg, aggregate_class)
 
     def create_window_function(self, name: str, num_params: int, aggregate_class: Any) -> None:
         """Register a window function: a class with ``step``, ``value``, ``inverse`` and
@@ -337,27 +354,33 @@ class Connection(ConnectionProperties):
 
         The restrictions of ``create_function`` apply.
         """
-        self._lending("create_window_function").window(name, num_params, aggregate_class)
+        self._app_functions("create_window_function").set_window_function(
+            name, num_params, aggregate_class
+        )
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
         """Register a Python function that compares two strings as a collation.
 
         The restrictions of ``create_function`` apply.
         """
-        self._lending("create_collation").collation(name, callback)
+        self._app_functions("create_collation").set_collation(name, callback)
 
-    def _lending(self, asked: str) -> Any:
-        if self.session.lending is None:
-            raise exceptions.NotSupportedError(f"{asked}() is not there: {_COMPUTE}")
-        return self.session.lending
+    def _app_functions(self, method: str) -> Any:
+        if self.session.app_functions is None:
+            raise exceptions.NotSupportedError(f"{method}() is not there: {_COMPUTE_HINT}")
+        return self.session.app_functions
 
-    load_extension = _absent("load_extension", f"FTS5, R*Tree and JSON are there; or {_COPY}")
-    enable_load_extension = _absent("enable_load_extension", "there are no extensions to load")
-    setlimit = _absent("setlimit", _TUNED)
-    getconfig = _absent("getconfig", _TUNED)
-    setconfig = _absent("setconfig", f"{_TUNED}; PRAGMA foreign_keys is a connection's")
-    serialize = _absent("serialize", _COPY)
-    deserialize = _absent("deserialize", "executescript() takes what iterdump() gives")
+    load_extension = _unsupported(
+        "load_extension", f"FTS5, R*Tree and JSON are there; or {_USE_BACKUP_HINT}"
+    )
+    enable_load_extension = _unsupported("enable_load_extension", "there are no extensions to load")
+    setlimit = _unsupported("setlimit", _PER_SERVER_HINT)
+    getconfig = _unsupported("getconfig", _PER_SERVER_HINT)
+    setconfig = _unsupported(
+        "setconfig", f"{_PER_SERVER_HINT}; PRAGMA foreign_keys is a connection's"
+    )
+    serialize = _unsupported("serialize", _USE_BACKUP_HINT)
+    deserialize = _unsupported("deserialize", "executescript() takes what iterdump() gives")
 
     def interrupt(self) -> None:
         """Interrupt the running statement, which raises OperationalError. Any thread may call this.
@@ -405,14 +428,14 @@ class Connection(ConnectionProperties):
         return False
 
 
-def opened(session: Session, factory: type[Connection] = Connection) -> Connection:
+def open_connection(session: DriverSession, factory: type[Connection] = Connection) -> Connection:
     """Wrap a session in a connection and check that its database responds.
 
     Raises OperationalError if no server responds or the database does not exist.
     """
     connection = factory(session)
     try:
-        finish(session.connect())
+        run_blocking(session.connect())
     except BaseException:
         connection.close()
         raise
@@ -422,15 +445,15 @@ def opened(session: Session, factory: type[Connection] = Connection) -> Connecti
 class CursorState:
     """The state of a cursor's last statement, shared by ``Cursor`` and ``AsyncCursor``."""
 
-    def __init__(self, session: Session, row_factory: RowFactory | None) -> None:
+    def __init__(self, session: DriverSession, row_factory: RowFactory | None) -> None:
         self.arraysize = 1
         self.rowcount = -1  # rows changed by the last INSERT, UPDATE or DELETE, else -1
         self.lastrowid: int | None = None
         self.row_factory = row_factory
         self._session = session
-        self._rows: Rows | None = NO_ROWS
+        self._rows: ResultSet | None = NO_ROWS
         self._description: Description | None = None
-        self._shape: Callable[[tuple[Any, ...]], tuple[Any, ...]] | None = None
+        self._convert_row: Callable[[tuple[Any, ...]], tuple[Any, ...]] | None = None
 
     @property
     def description(self) -> Description | None:
@@ -440,41 +463,45 @@ class CursorState:
         """
         return self._description
 
-    def _open(self) -> Rows:
+    def _require_rows(self) -> ResultSet:
         if self._rows is None:
             raise exceptions.ProgrammingError("the cursor is closed")
         if self._session.closed:
-            raise exceptions.ProgrammingError(exceptions.CLOSED)
+            raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
         return self._rows
 
-    def _forget(self) -> None:
-        self._open().close()
+    def _reset(self) -> None:
+        self._require_rows().close()
         self._description, self.rowcount = None, -1
 
-    def _show(self, rows: Rows) -> None:
+    def _set_result(self, rows: ResultSet) -> None:
         self._rows = rows
-        self.rowcount = rows.changed
-        description, self._shape = rows.description, None
+        self.rowcount = rows.rowcount
+        description, self._convert_row = rows.description, None
         if description is not None:
             session = self._session
             detect_types = session.settings.detect_types
             if detect_types or session.text_factory is not str:
-                self._shape = shape(description, session.text_factory, detect_types)
+                self._convert_row = make_row_converter(
+                    description, session.text_factory, detect_types
+                )
                 if detect_types & PARSE_COLNAMES:
-                    description = tuple((without_type(one[0]), *one[1:]) for one in description)
+                    description = tuple(
+                        (strip_column_type(one[0]), *one[1:]) for one in description
+                    )
         self._description = description
         if rows.last_insert_rowid is not None:
             self.lastrowid = rows.last_insert_rowid
 
-    def _made(self, rows: list[tuple[Any, ...]]) -> list[Any]:
-        if self._shape is not None:
-            rows = list(map(self._shape, rows))
+    def _convert_rows(self, rows: list[tuple[Any, ...]]) -> list[Any]:
+        if self._convert_row is not None:
+            rows = list(map(self._convert_row, rows))
         factory = self.row_factory
         if factory is sqlite3.Row:  # sqlite3.Row accepts only sqlite3's own cursors
             factory = Row
         return rows if factory is None else [factory(self, row) for row in rows]
 
-    def _end(self) -> None:
+    def _close_rows(self) -> None:
         if self._rows is not None:
             self._rows.close()
             self._rows = None
@@ -486,9 +513,11 @@ class Cursor(CursorState):
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection.session, connection.row_factory)
         self.connection = connection
-        self.run: Run = connection.run
+        self.run: CoroutineRunner = connection.run
 
-    def execute(self, sql: str, parameters: Values = (), *, consistency: str | None = None) -> Self:
+    def execute(
+        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
+    ) -> Self:
         """Run one statement, and return this cursor.
 
         ``parameters`` is a sequence for ``?`` placeholders, or a mapping for ``:name``
@@ -497,21 +526,21 @@ class Cursor(CursorState):
         that transaction's writes.
         """
         if self._rows is not NO_ROWS:
-            self._forget()
-        self._show(self.connection.run(self._session.execute(sql, parameters, consistency)))
+            self._reset()
+        self._set_result(self.connection.run(self._session.execute(sql, parameters, consistency)))
         return self
 
-    def executemany(self, sql: str, parameters: Iterable[Values]) -> Self:
+    def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
         """Run a write statement once for each item of ``parameters``, all in one transaction."""
-        self._forget()
-        self._show(self.connection.run(self._session.execute_many(sql, parameters)))
+        self._reset()
+        self._set_result(self.connection.run(self._session.execute_many(sql, parameters)))
         return self
 
     def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
-        self._forget()
+        self._reset()
         self.connection.run(execute_script(self._session, script))
-        self._show(Rows())
+        self._set_result(ResultSet())
         return self
 
     def fetchone(self) -> Any:
@@ -520,17 +549,19 @@ class Cursor(CursorState):
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return the next ``size`` rows (default: ``arraysize``), or fewer if the result ends."""
-        return self._made(self.run(self._open().take(self.arraysize if size is None else size)))
+        return self._convert_rows(
+            self.run(self._require_rows().fetch(self.arraysize if size is None else size))
+        )
 
     def fetchall(self) -> list[Any]:
         """Return all remaining rows."""
-        rows = self._open()
-        rest = rows.rest_here()
-        return self._made(self.run(rows.take()) if rest is None else rest)
+        rows = self._require_rows()
+        rest = rows.pop_all_if_complete()
+        return self._convert_rows(self.run(rows.fetch()) if rest is None else rest)
 
     def close(self) -> None:
         """Close the cursor and discard its remaining rows. The cursor cannot be used again."""
-        self._end()
+        self._close_rows()
 
     def setinputsizes(self, sizes: Sequence[Any]) -> None:
         """Do nothing. PEP 249 requires this method, but SQLite needs no size hints."""
@@ -542,14 +573,14 @@ class Cursor(CursorState):
         return self
 
     def __next__(self) -> Any:
-        rows = self._open()
-        row = rows.take_here()
+        rows = self._require_rows()
+        row = rows.pop_buffered_row()
         if row is None:
-            found = self.run(rows.take(1))
-            if not found:
+            fetched = self.run(rows.fetch(1))
+            if not fetched:
                 raise StopIteration
-            row = found[0]
-        return self._made([row])[0] if self._shape or self.row_factory else row
+            row = fetched[0]
+        return self._convert_rows([row])[0] if self._convert_row or self.row_factory else row
 
     def __enter__(self) -> Self:
         return self

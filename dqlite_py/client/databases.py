@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dqlite_py.client.servers import Effect, Servers
+from dqlite_py.client.servers import FailoverClient, Idempotency
 from dqlite_py.client.wire import (
-    CREATE_DATABASE,
-    DROP_DATABASE,
-    LIST_DATABASES,
-    SET_QUOTA,
+    CREATE_DATABASE_RPC,
+    DROP_DATABASE_RPC,
+    LIST_DATABASES_RPC,
+    SET_QUOTA_RPC,
 )
 from dqlite_py.pb import sql_pb2
 
 
-async def create(
-    servers: Servers,
+async def create_database(
+    servers: FailoverClient,
     name: str,
     *,
     if_absent: bool = False,
@@ -30,27 +30,29 @@ async def create(
     request = sql_pb2.CreateDatabaseRequest(
         name=name, if_absent=if_absent, quota_bytes=quota_bytes, foreign_keys=foreign_keys
     )
-    effect = Effect.NONE if if_absent else Effect.REPEATED
-    await servers.ask(CREATE_DATABASE, request, effect)
+    effect = Idempotency.IDEMPOTENT if if_absent else Idempotency.NOT_IDEMPOTENT
+    await servers.call_unary(CREATE_DATABASE_RPC, request, effect)
 
 
-async def set_quota(servers: Servers, name: str, quota_bytes: int) -> None:
+async def set_quota(servers: FailoverClient, name: str, quota_bytes: int) -> None:
     """Limit the size of a database to ``quota_bytes``; 0 removes the limit.
 
     A database that is already larger keeps its data, but writes that would grow it fail with
     SQLITE_FULL. Raises OperationalError if the database does not exist.
     """
     request = sql_pb2.SetQuotaRequest(name=name, quota_bytes=quota_bytes)
-    await servers.ask(SET_QUOTA, request, Effect.NONE)
+    await servers.call_unary(SET_QUOTA_RPC, request, Idempotency.IDEMPOTENT)
 
 
-async def drop(servers: Servers, name: str) -> None:
+async def drop_database(servers: FailoverClient, name: str) -> None:
     """Drop a database and all its data. Raises OperationalError if it does not exist."""
     request = sql_pb2.DropDatabaseRequest(name=name)
-    await servers.ask(DROP_DATABASE, request, Effect.REPEATED)
+    await servers.call_unary(DROP_DATABASE_RPC, request, Idempotency.NOT_IDEMPOTENT)
 
 
-async def listed(servers: Servers) -> Sequence[sql_pb2.Database]:
+async def list_databases(servers: FailoverClient) -> Sequence[sql_pb2.Database]:
     """Return the databases, ordered by name."""
-    response = await servers.ask(LIST_DATABASES, sql_pb2.ListDatabasesRequest(), Effect.NONE)
+    response = await servers.call_unary(
+        LIST_DATABASES_RPC, sql_pb2.ListDatabasesRequest(), Idempotency.IDEMPOTENT
+    )
     return response.databases  # type: ignore[no-any-return]

@@ -19,23 +19,25 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.client.exceptions import DatabaseError, DataError, ProgrammingError
-from dqlite_py.client.pragmas import TOO_LARGE
-from dqlite_py.client.session import Session
-from dqlite_py.client.values import Verbatim
-from dqlite_py.sqltext import quoted, token_texts
+from dqlite_py.client.pragmas import SQLITE_TOOBIG
+from dqlite_py.client.session import DriverSession
+from dqlite_py.client.values import UnadaptedValue
+from dqlite_py.sqltext import quote_identifier, token_texts
 
 Row = tuple[Any, ...]
-Query = Callable[[str, Row], Iterable[Row]]
+QueryFunction = Callable[[str, Row], Iterable[Row]]
 """A function that runs a statement with parameters on the database and returns unconverted rows."""
 
-KEYS_OFF: Final = "PRAGMA foreign_keys=OFF;"  # a table may precede the table that it refers to
+FOREIGN_KEYS_OFF: Final = (
+    "PRAGMA foreign_keys=OFF;"  # a table may precede the table that it refers to
+)
 BEGIN: Final = "BEGIN TRANSACTION;"
 COMMIT: Final = "COMMIT;"
 
 # One INSERT holds many rows, because each statement may be loaded as a transaction of its own.
 _STATEMENT_BYTES: Final = 64 << 10
 _PAGE_ROWS: Final = 1024
-_COLUMNS_MAX: Final = 2000  # SQLite's limit, which also applies to a SELECT and to VALUES
+_MAX_COLUMNS: Final = 2000  # SQLite's limit, which also applies to a SELECT and to VALUES
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _VOCABULARIES: Final = {"fts5": "fts5vocab({}, instance)", "fts4": "fts4aux({})"}
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
@@ -56,7 +58,7 @@ _VALUE: Final = """CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB)
     ELSE quote({0}) END"""
 
 
-class _Object(NamedTuple):
+class _SchemaObject(NamedTuple):
     """A row of sqlite_schema: a table, index, view or trigger."""
 
     kind: str
@@ -77,14 +79,16 @@ class _Layout(NamedTuple):
     rowids: str = ""  # a query for the rowids to dump; empty for all
 
 
-def dumped(path: str, names: Sequence[str] = (), *, whole: bool = False) -> Iterator[str]:
+def dump_file(
+    path: str, names: Sequence[str] = (), *, with_dependents: bool = False
+) -> Iterator[str]:
     """Yield the dump of the database file at ``path``, which must not change meanwhile.
 
     See ``dump_statements`` for the other arguments. Raises DatabaseError if SQLite cannot read the
     file.
     """
-    with reading(path) as query:
-        yield from statements(query, names, whole=whole)
+    with open_query_function(path) as query:
+        yield from dump_statements(query, names, with_dependents=with_dependents)
 
 
 def open_file(path: str) -> apsw.Connection:
@@ -99,7 +103,7 @@ def open_file(path: str) -> apsw.Connection:
 
 
 @contextmanager
-def reading(path: str) -> Iterator[Query]:
+def open_query_function(path: str) -> Iterator[QueryFunction]:
     """Yield a query function for a file. Raises DatabaseError if SQLite cannot read it."""
     try:
         with closing(open_file(path)) as connection:
@@ -113,11 +117,11 @@ def _add_collation(connection: apsw.Connection, name: str) -> None:
     connection.create_collation(name, lambda left, right: (left > right) - (left < right))
 
 
-def through(session: Session, run: Callable[[Any], Any]) -> Query:
+def session_query_function(session: DriverSession, run: Callable[[Any], Any]) -> QueryFunction:
     """Return a query function that sees what a session sees, including uncommitted rows."""
 
     def query(sql: str, parameters: Row) -> Iterator[Row]:
-        own = tuple(map(Verbatim, parameters))  # the program's adapters must not change them
+        own = tuple(map(UnadaptedValue, parameters))  # the program's adapters must not change them
         with closing(run(session.execute(sql, own))) as rows:
             while page := run(rows.take(_PAGE_ROWS)):
                 yield from page
@@ -125,11 +129,11 @@ def through(session: Session, run: Callable[[Any], Any]) -> Query:
     return query
 
 
-def in_transaction(dump: Iterable[str]) -> Iterator[str]:
+def wrap_in_transaction(dump: Iterable[str]) -> Iterator[str]:
     """Yield a dump enclosed in one transaction, unless it has one already."""
     lines = iter(dump)
     first = next(lines, "")
-    if first == KEYS_OFF:  # it has no effect inside a transaction
+    if first == FOREIGN_KEYS_OFF:  # it has no effect inside a transaction
         yield first
         first = next(lines, "")
     if first == BEGIN:
@@ -138,56 +142,66 @@ def in_transaction(dump: Iterable[str]) -> Iterator[str]:
         yield from chain([BEGIN], [first] if first else [], lines, [COMMIT])
 
 
-def statements(query: Query, names: Sequence[str] = (), *, whole: bool = False) -> Iterator[str]:
+def dump_statements(
+    query: QueryFunction, names: Sequence[str] = (), *, with_dependents: bool = False
+) -> Iterator[str]:
     """Yield the statements that recreate a database, each with its semicolon.
 
     ``names`` restricts the dump to some objects; each is a name or else a LIKE pattern. If
     ``with_dependents`` is set, tables come with their indexes and triggers, and a name that matches
     nothing raises ProgrammingError.
     """
-    schema = [_Object._make(row) for row in query(_OBJECTS, ())]
-    chosen = _chosen(query, schema, names, whole=whole) if names else schema
+    schema = [_SchemaObject._make(row) for row in query(_OBJECTS, ())]
+    chosen = (
+        _select_objects(query, schema, names, with_dependents=with_dependents) if names else schema
+    )
     virtual = {entry.name: _VirtualTable(query, entry) for entry in chosen if entry.is_virtual}
     shadows = {name for table in virtual.values() for name in table.shadows}
     needs_sqlite = not all(table.can_be_refilled for table in virtual.values())
     if needs_sqlite or any(query(_HAS_FOREIGN_KEYS, ())):
-        yield KEYS_OFF
+        yield FOREIGN_KEYS_OFF
     if needs_sqlite:
         yield BEGIN  # after these two lines, the sqlite3 shell allows writes to the schema
     tables = [entry for entry in chosen if entry.kind == "table" and entry.name not in shadows]
     for entry in tables:
         yield from virtual[entry.name].dump(schema) if entry.is_virtual else _table(query, entry)
-    yield from _sequences(query, tables, of_all=not names)
+    yield from _sequences(query, tables, all_tables=not names)
     if not names:
         yield from _header_fields(query)
-    yield from (_terminated(entry.sql) for entry in chosen if entry.kind != "table")
+    yield from (_add_semicolon(entry.sql) for entry in chosen if entry.kind != "table")
     if not names:
         yield from _statistics(query)
     if needs_sqlite:
         yield COMMIT
 
 
-def matching(query: Query, pattern: str) -> list[str]:
+def matching_names(query: QueryFunction, pattern: str) -> list[str]:
     """Return the names in the schema that match a LIKE pattern."""
     return [row[0] for row in query("SELECT name FROM sqlite_schema WHERE name LIKE ?", (pattern,))]
 
 
-def _chosen(
-    query: Query, schema: list[_Object], names: Sequence[str], *, whole: bool
-) -> list[_Object]:
-    existing = {sqltext.folded(entry.name) for entry in schema}
+def _select_objects(
+    query: QueryFunction,
+    schema: list[_SchemaObject],
+    names: Sequence[str],
+    *,
+    with_dependents: bool,
+) -> list[_SchemaObject]:
+    existing = {sqltext.fold_case(entry.name) for entry in schema}
     wanted: set[str] = set()
     for name in names:
-        found = [name] if sqltext.folded(name) in existing else matching(query, name)
-        if whole and not found:
+        matches = [name] if sqltext.fold_case(name) in existing else matching_names(query, name)
+        if with_dependents and not matches:
             raise ProgrammingError(f"cannot dump {name!r}: no table has this name or pattern")
-        wanted.update(map(sqltext.folded, found))
+        wanted.update(map(sqltext.fold_case, matches))
     return [
-        entry for entry in schema if sqltext.folded(entry.table if whole else entry.name) in wanted
+        entry
+        for entry in schema
+        if sqltext.fold_case(entry.table if with_dependents else entry.name) in wanted
     ]
 
 
-def _terminated(sql: str) -> str:
+def _add_semicolon(sql: str) -> str:
     """Append a semicolon. The stored SQL of a view or an index may end in a comment."""
     *_, last = (token.group() for token in sqltext.TOKEN.finditer(sql))
     if last.startswith("--"):
@@ -196,59 +210,63 @@ def _terminated(sql: str) -> str:
     return f"{sql} */;" if is_open_comment else f"{sql};"
 
 
-def _sequences(query: Query, tables: list[_Object], *, of_all: bool) -> Iterator[str]:
+def _sequences(
+    query: QueryFunction, tables: list[_SchemaObject], *, all_tables: bool
+) -> Iterator[str]:
     """Yield the AUTOINCREMENT counters. sqlite_sequence exists only once a table needs it."""
     names = [
         entry.name for entry in tables if "AUTOINCREMENT" in map(str.upper, token_texts(entry.sql))
     ]
     if not names:
         return
-    where = "" if of_all else f" WHERE name IN ({','.join(map(_text, names))})"
+    where = "" if all_tables else f" WHERE name IN ({','.join(map(_text, names))})"
     yield f"DELETE FROM sqlite_sequence{where};"  # noqa: S608
-    yield from _filtered(query, "sqlite_sequence", ("name", "seq"), where)
+    yield from _internal_table_inserts(query, "sqlite_sequence", ("name", "seq"), where)
 
 
-def _statistics(query: Query) -> Iterator[str]:
+def _statistics(query: QueryFunction) -> Iterator[str]:
     """Yield what ANALYZE has stored, except sqlite_stat4, which most builds of SQLite lack."""
-    if matching(query, "sqlite_stat1"):
+    if matching_names(query, "sqlite_stat1"):
         yield "ANALYZE sqlite_schema;"  # creates the table
         where = " WHERE tbl NOT GLOB '_dqlite_*'"
-        yield from _filtered(query, "sqlite_stat1", ("tbl", "idx", "stat"), where)
+        yield from _internal_table_inserts(query, "sqlite_stat1", ("tbl", "idx", "stat"), where)
 
 
-def _header_fields(query: Query) -> Iterator[str]:
+def _header_fields(query: QueryFunction) -> Iterator[str]:
     for pragma in ("application_id", "user_version"):
         ((value,),) = query(f"PRAGMA {pragma}", ())
         if value:
             yield f"PRAGMA {pragma}={value};"
 
 
-def _filtered(query: Query, table: str, columns: Sequence[str], where: str) -> Iterator[str]:
+def _internal_table_inserts(
+    query: QueryFunction, table: str, columns: Sequence[str], where: str
+) -> Iterator[str]:
     """Yield INSERT statements for some rows of one of SQLite's own tables."""
     values = ",".join(map(_VALUE.format, columns))
     rows = query(f"SELECT {values} FROM {table}{where}", ())  # noqa: S608
-    yield from _batches(quoted(table), list(map(quoted, columns)), rows)
+    yield from _batches(quote_identifier(table), list(map(quote_identifier, columns)), rows)
 
 
 # --- ordinary tables ------------------------------------------------------------------------------
-def _table(query: Query, entry: _Object) -> Iterator[str]:
-    yield _terminated(entry.sql)
+def _table(query: QueryFunction, entry: _SchemaObject) -> Iterator[str]:
+    yield _add_semicolon(entry.sql)
     yield from _inserts(query, _layout(query, entry.name))
 
 
-def _layout(query: Query, name: str, *, is_virtual: bool = False) -> _Layout:
+def _layout(query: QueryFunction, name: str, *, is_virtual: bool = False) -> _Layout:
     info = list(query("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (name,)))
-    columns = [quoted(column) for column, hidden, _ in info if not hidden]
+    columns = [quote_identifier(column) for column, hidden, _ in info if not hidden]
     free = [word for word in _ROWID_NAMES if all(word != row[0].lower() for row in info)]
-    without_rowid = any(row[4] for row in query(f"PRAGMA table_list({quoted(name)})", ()))
-    if without_rowid or not free or len(columns) == _COLUMNS_MAX:
-        return _Layout(quoted(name), columns, is_virtual=is_virtual)
+    without_rowid = any(row[4] for row in query(f"PRAGMA table_list({quote_identifier(name)})", ()))
+    if without_rowid or not free or len(columns) == _MAX_COLUMNS:
+        return _Layout(quote_identifier(name), columns, is_virtual=is_virtual)
     key_index = any(query("SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'", (name,)))
     is_hidden = key_index or not any(in_key for _, _, in_key in info)
-    return _Layout(quoted(name), columns, free[0], is_hidden, is_virtual)
+    return _Layout(quote_identifier(name), columns, free[0], is_hidden, is_virtual)
 
 
-def _inserts(query: Query, layout: _Layout) -> Iterator[str]:
+def _inserts(query: QueryFunction, layout: _Layout) -> Iterator[str]:
     """Yield INSERTs for a table's rows, with explicit rowids after the first gap in the rowids."""
     rows = _scan(query, layout)
     if not layout.has_hidden_rowid:
@@ -270,7 +288,7 @@ def _inserts(query: Query, layout: _Layout) -> Iterator[str]:
     yield from _batches(layout.table, [layout.rowid, *layout.columns], chain(after_gap, rows))
 
 
-def _scan(query: Query, layout: _Layout) -> Iterator[Row]:
+def _scan(query: QueryFunction, layout: _Layout) -> Iterator[Row]:
     """Yield all rows of a table, each preceded by its rowid if that can be read.
 
     Inside a transaction, the server limits the size of a result. If that limit is hit, the scan
@@ -284,7 +302,7 @@ def _scan(query: Query, layout: _Layout) -> Iterator[Row]:
                 count, last = count + 1, row[0]
                 yield row
         except DataError as error:
-            if error.sqlite_errorcode != TOO_LARGE or limit == 1:
+            if error.sqlite_errorcode != SQLITE_TOOBIG or limit == 1:
                 raise
             limit = _PAGE_ROWS if limit < 0 else max(1, limit // 4)
             continue
@@ -350,7 +368,7 @@ def _text(text: str) -> str:
 class _VirtualTable:
     """A virtual table, examined by creating it in a scratch database."""
 
-    def __init__(self, query: Query, entry: _Object) -> None:
+    def __init__(self, query: QueryFunction, entry: _SchemaObject) -> None:
         self._query = query
         self._entry = entry
         words = [word.strip("'\"`[]").lower() for word in token_texts(entry.sql)]
@@ -358,7 +376,7 @@ class _VirtualTable:
         self._module = self._words[0]
         self.shadows: set[str] = set()
         try:
-            with closing(self._created()) as scratch:
+            with closing(self._create_in_scratch()) as scratch:
                 self.shadows = set(_table_names(scratch)) - {entry.name}
         except apsw.SQLError:  # an unknown module or tokenizer, or it needs another table
             self.can_be_refilled = False
@@ -368,11 +386,11 @@ class _VirtualTable:
             self.shadows |= self._declared_shadows() & {f"{entry.name}_stat"}
         self.can_be_refilled = self._option("content") is None or self._index_follows_content()
 
-    def dump(self, schema: list[_Object]) -> Iterator[str]:
+    def dump(self, schema: list[_SchemaObject]) -> Iterator[str]:
         """Yield the statements that create and fill the table."""
         entry = self._entry
         if self.can_be_refilled:
-            yield _terminated(entry.sql)
+            yield _add_semicolon(entry.sql)
             yield from self._refill()
             return
         name, sql = _text(entry.name), _text(entry.sql)
@@ -388,16 +406,20 @@ class _VirtualTable:
             return
         name = self._entry.name
         if self._module == "fts5":
-            settings = f"""SELECT quote(k), quote(v) FROM {quoted(f"{name}_config")}
+            settings = f"""SELECT quote(k), quote(v) FROM {quote_identifier(f"{name}_config")}
                 WHERE k <> 'version'"""  # noqa: S608
-            yield from _batches(quoted(name), [quoted(name), "rank"], self._query(settings, ()))
+            yield from _batches(
+                quote_identifier(name), [quote_identifier(name), "rank"], self._query(settings, ())
+            )
         layout = _layout(self._query, name, is_virtual=True)
         if self._option("languageid") is not None:
             hidden = "SELECT name FROM pragma_table_xinfo(?) ORDER BY cid DESC LIMIT 1"
-            layout.columns.extend(quoted(row[0]) for row in self._query(hidden, (name,)))
+            layout.columns.extend(quote_identifier(row[0]) for row in self._query(hidden, (name,)))
         if self._option("content") is not None and f"{name}_docsize" in self.shadows:
             # The index may cover only some rows of its external content.
-            layout = layout._replace(rowids=f"SELECT rowid FROM {quoted(f'{name}_docsize')}")  # noqa: S608
+            layout = layout._replace(
+                rowids=f"SELECT rowid FROM {quote_identifier(f'{name}_docsize')}"
+            )  # noqa: S608
         yield from _inserts(self._query, layout)
 
     def _option(self, name: str) -> str | None:
@@ -412,7 +434,7 @@ class _VirtualTable:
         rows = self._query("SELECT name FROM pragma_table_list WHERE type = 'shadow'", ())
         return {name for (name,) in rows if name.rpartition("_")[0] == self._entry.name}
 
-    def _created(self) -> apsw.Connection:
+    def _create_in_scratch(self) -> apsw.Connection:
         scratch = apsw.Connection("")  # a temporary file, deleted on close
         try:
             scratch.execute("BEGIN")
@@ -426,24 +448,27 @@ class _VirtualTable:
         """Return whether indexing the external content reproduces a full-text index."""
         if self._module not in _VOCABULARIES or not self._option("content"):
             return False
-        with closing(self._created()) as refilled, closing(self._created()) as copied:
+        with (
+            closing(self._create_in_scratch()) as refilled,
+            closing(self._create_in_scratch()) as copied,
+        ):
             try:
                 for sql in self._refill():
                     refilled.execute(sql)
             except (apsw.Error, DatabaseError):  # copying the shadow tables needs no content
                 return False
             for shadow in self.shadows:
-                copied.execute(f"DELETE FROM {quoted(shadow)}")  # noqa: S608
+                copied.execute(f"DELETE FROM {quote_identifier(shadow)}")  # noqa: S608
                 for sql in _inserts(self._query, _layout(self._query, shadow)):
                     copied.execute(sql)
             terms = zip_longest(self._terms(refilled), self._terms(copied))
             return all(left == right for left, right in terms)
 
     def _terms(self, scratch: apsw.Connection) -> Iterable[Row]:
-        vocabulary = _VOCABULARIES[self._module].format(quoted(self._entry.name))
+        vocabulary = _VOCABULARIES[self._module].format(quote_identifier(self._entry.name))
         scratch.execute(f"COMMIT; CREATE VIRTUAL TABLE _dqlite_terms USING {vocabulary}")
         columns = [row[1] for row in scratch.execute("PRAGMA table_info(_dqlite_terms)")]
-        values = ",".join(f"CAST({quoted(str(column))} AS BLOB)" for column in columns)
+        values = ",".join(f"CAST({quote_identifier(str(column))} AS BLOB)" for column in columns)
         return scratch.execute(f"SELECT {values} FROM _dqlite_terms")  # noqa: S608
 
 

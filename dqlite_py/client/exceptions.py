@@ -16,19 +16,19 @@ from typing import Final
 from dqlite_py.pb import sql_pb2
 
 # Primary result codes by exception class, as in Python's sqlite3. See sqlite.org/rescode.html.
-INTERNAL = (2, 12)
-OPERATIONAL = (1, 3, 4, 5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17, 23)
-DATA = (18,)
-INTEGRITY = (19, 20)
-PROGRAMMING = (21, 25)
+INTERNAL_ERROR_CODES = (2, 12)
+OPERATIONAL_ERROR_CODES = (1, 3, 4, 5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17, 23)
+DATA_ERROR_CODES = (18,)
+INTEGRITY_ERROR_CODES = (19, 20)
+PROGRAMMING_ERROR_CODES = (21, 25)
 
-CLOSED = "Cannot operate on a closed database."  # sqlite3's text, which programs match
+CLOSED_MESSAGE = "Cannot operate on a closed database."  # sqlite3's text, which programs match
 TOO_BIG = (18, "SQLITE_TOOBIG")
 _TOO_LARGE = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
 BUSY = (5, "SQLITE_BUSY")
 BUSY_SNAPSHOT = 517
 INTERRUPT = (9, "SQLITE_INTERRUPT")
-INTERRUPTED = "interrupted"  # a server that stops a statement by itself appends the reason
+INTERRUPTED_MESSAGE = "interrupted"  # a server that stops a statement by itself appends the reason
 # The server has rolled the transaction back: it blocked other writers too long, or lost its leader.
 ABORT_ROLLBACK = 516
 
@@ -105,7 +105,7 @@ class OutcomeUnknown(OperationalError):
     """A write may or may not have taken effect, and may still do so. Read the data to find out."""
 
 
-def too_large(text: str) -> DataError | None:
+def parse_too_large_error(text: str) -> DataError | None:
     """Return a DataError if ``text`` is gRPC's message for an oversized request, else None."""
     sizes = _TOO_LARGE.search(text)
     if sizes is None:
@@ -117,15 +117,15 @@ def too_large(text: str) -> DataError | None:
     )
 
 
-def from_statement(error: sql_pb2.StatementError) -> DatabaseError:
+def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     """Return the PEP 249 exception for an SQLite error that a server has reported."""
     primary = error.code & 0xFF
     kinds: tuple[tuple[tuple[int, ...], type[DatabaseError]], ...] = (
-        (OPERATIONAL, OperationalError),
-        (INTEGRITY, IntegrityError),
-        (DATA, DataError),
-        (PROGRAMMING, ProgrammingError),
-        (INTERNAL, InternalError),
+        (OPERATIONAL_ERROR_CODES, OperationalError),
+        (INTEGRITY_ERROR_CODES, IntegrityError),
+        (DATA_ERROR_CODES, DataError),
+        (PROGRAMMING_ERROR_CODES, ProgrammingError),
+        (INTERNAL_ERROR_CODES, InternalError),
     )
     kind = next((kind for codes, kind in kinds if primary in codes), DatabaseError)
     if error.code in {BUSY_SNAPSHOT, ABORT_ROLLBACK}:
@@ -133,31 +133,31 @@ def from_statement(error: sql_pb2.StatementError) -> DatabaseError:
     return kind(error.message, error.code, error.name, error.offset)
 
 
-CREATING: Final = "create=true makes it, or --create of dqlite-py sql"
-NAMING: Final = ": connect with user and password"
+CREATE_HINT: Final = "create=true makes it, or --create of dqlite-py sql"
+LOGIN_HINT: Final = ": connect with user and password"
 # The messages of servers that have no quorum or are overloaded.
 TIMED_OUT: Final = "etcdserver: request timed out"
 NO_LEADER: Final = "etcdserver: no leader"
 PERMISSION_DENIED: Final = "etcdserver: permission denied"
-LOOKING: Final = ": `dqlite-py status --cluster` says what is wrong"
+STATUS_HINT: Final = ": `dqlite-py status --cluster` says what is wrong"
 
 
-def no_database(name: str) -> OperationalError:
+def no_such_database_error(name: str) -> OperationalError:
     """Return the exception for a database that does not exist."""
-    return OperationalError(f"no such database: {name!r}; {CREATING}")
+    return OperationalError(f"no such database: {name!r}; {CREATE_HINT}")
 
 
-def is_of_no_database(error: Error) -> bool:
+def is_no_such_database(error: Error) -> bool:
     """Return whether ``error`` reports that the database does not exist."""
     return str(error).startswith("no such database: ")
 
 
-def is_denied(error: Error) -> bool:
+def is_permission_denied(error: Error) -> bool:
     """Return whether ``error`` reports that the user lacks permission for a call or its rows."""
     return str(error) == PERMISSION_DENIED or error.sqlite_errorname == "SQLITE_AUTH"
 
 
-def locked(reason: str) -> OperationalError:
+def locked_error(reason: str) -> OperationalError:
     """Return the SQLITE_BUSY exception for a transaction that could not begin in time."""
     return OperationalError(
         f"database is locked: another transaction goes on, or most servers do not answer; {reason}",
@@ -165,12 +165,12 @@ def locked(reason: str) -> OperationalError:
     )
 
 
-def interrupted() -> OperationalError:
+def interrupted_error() -> OperationalError:
     """Return the exception for a statement that ``Connection.interrupt`` has stopped."""
-    return OperationalError(INTERRUPTED, *INTERRUPT)
+    return OperationalError(INTERRUPTED_MESSAGE, *INTERRUPT)
 
 
-def changed_meanwhile() -> TransactionLost:
+def read_conflict_error() -> TransactionLost:
     """Return the exception for a transaction whose earlier reads are no longer current."""
     return TransactionLost(
         "the database has changed since this transaction read it; run the transaction again",

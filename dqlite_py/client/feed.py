@@ -10,14 +10,14 @@ from typing import Any, Final, NamedTuple, Self
 import msgpack
 
 from dqlite_py.client.exceptions import Error, ProgrammingError
-from dqlite_py.client.servers import Effect, Servers
+from dqlite_py.client.servers import FailoverClient, Idempotency
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import CHANGES, CallFailed, Metadata, Stream, Wire
+from dqlite_py.client.wire import CHANGES_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.pb import sql_pb2
 
 _NO_CHANGES: Final = msgpack.packb([])
 _WITHIN_TRANSACTION: Final = "m"  # the suffix of a position that is followed by more parts
-Run = Callable[[Coroutine[Any, Any, Any]], Any]
+CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
 class Transaction(NamedTuple):
@@ -49,7 +49,7 @@ class AsyncFeed:
     """
 
     def __init__(
-        self, servers: Servers, settings: Settings, tables: Sequence[str], since: str
+        self, servers: FailoverClient, settings: Settings, tables: Sequence[str], since: str
     ) -> None:
         if not all(isinstance(name, str) for name in tables):
             raise ProgrammingError("changes() takes names of tables, as in changes('one', 'two')")
@@ -59,7 +59,7 @@ class AsyncFeed:
         self._servers = servers
         self._database = settings.database
         self._tables = tables
-        self._stream: Stream | None = None
+        self._stream: CallStream | None = None
         # The latest response. It is consumed once ``position`` equals its position.
         self._response: Any = None
         self._is_in_sync = False  # whether the stream continues right after that response
@@ -121,18 +121,22 @@ class AsyncFeed:
         if response is None:
             if self._stream is not None:
                 self._stream.cancel()
-                self._servers.rotate()
-            self._stream, response = await self._servers.reach(self._listen, Effect.NONE)
+                self._servers.rotate_servers()
+            self._stream, response = await self._servers.call_with_failover(
+                self._listen, Idempotency.IDEMPOTENT
+            )
         self._response = response
         self._is_in_sync = True
 
-    async def _listen(self, wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
+    async def _listen(
+        self, transport: Transport, metadata: CallMetadata, left_s: float
+    ) -> tuple[CallStream, Any]:
         """Return a stream from ``position`` and its first response. Raises CallFailed."""
         del left_s  # a server that is slow to find the first changes is not lost
         request = sql_pb2.ChangesRequest(
             database=self._database, tables=self._tables, since=self.position
         )
-        stream = await wire.listen(CHANGES, request, metadata)
+        stream = await transport.open_server_stream(CHANGES_RPC, request, metadata)
         response = await stream.receive()
         if response is None:
             raise CallFailed("UNAVAILABLE", "the server ended the feed before its first response")
@@ -179,7 +183,7 @@ def _retrieve_exception(receiver: asyncio.Task[None]) -> None:
 class Feed:
     """A blocking iterator of committed transactions. It gives the guarantees of ``AsyncFeed``."""
 
-    def __init__(self, feed: AsyncFeed, run: Run) -> None:
+    def __init__(self, feed: AsyncFeed, run: CoroutineRunner) -> None:
         self._feed = feed
         self._run = run
         run(feed.open())

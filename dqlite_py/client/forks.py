@@ -10,39 +10,39 @@ from weakref import WeakSet
 from dqlite_py.client.wire import CallFailed
 
 
-class LeftBehind(CallFailed):
+class CallOwnedByParent(CallFailed):
     """The error for a call that was started before a fork and belongs to the parent process."""
 
     def __init__(self) -> None:
         super().__init__("CANCELLED", "it stayed with the process that this one was forked from")
 
 
-class Owner(Protocol):
+class ForkListener(Protocol):
     """An object with resources that a parent process and its forked child must not share."""
 
     def leave_behind(self) -> None:
         """In a forked child, drop the parent's resources without any I/O on them."""
 
 
-_owners: WeakSet[Owner] = WeakSet()
+_listeners: WeakSet[ForkListener] = WeakSet()
 
 
-def watch(owner: Owner) -> None:
+def register_fork_listener(listener: ForkListener) -> None:
     """Call ``listener.leave_behind`` in the child after every fork. The reference is weak."""
-    _owners.add(owner)
+    _listeners.add(listener)
 
 
-def keep(parents: object) -> None:
+def leak_reference(inherited: object) -> None:
     """Prevent an object inherited from the parent from ever being collected, even at exit.
 
     Its destructors would act on event loops and databases that both processes have open.
     """
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(parents))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(inherited))
 
 
-def _forked() -> None:
-    for owner in list(_owners):
-        owner.leave_behind()
+def _after_fork_in_child() -> None:
+    for listener in list(_listeners):
+        listener.leave_behind()
 
 
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(after_in_child=_after_fork_in_child)

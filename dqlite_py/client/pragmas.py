@@ -11,115 +11,122 @@ import re
 from typing import Any
 
 from dqlite_py.client.exceptions import OperationalError
-from dqlite_py.client.rows import CHANGES, INSERTS, Rows
-from dqlite_py.client.statements import require_single
+from dqlite_py.client.rows import DML_VERBS, INSERT_VERBS, ResultSet
+from dqlite_py.client.statements import require_single_statement
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sqltext import is_on, parted, remembered
+from dqlite_py.sqltext import cache_by_sql, is_pragma_on, parse_pragma
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.
-SWITCHES = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
+CONNECTION_PRAGMAS = (
+    "foreign_keys",
+    "recursive_triggers",
+    "ignore_check_constraints",
+    "legacy_alter_table",
+)
 QUERY_ONLY = "query_only"
-ERROR = 1
-READONLY = 8
-TOO_LARGE = 18
-_ASKS = re.compile(
-    rf"\bpragma(?:_(?:data_version|{'|'.join(SWITCHES)}))?\b|\blast_insert_rowid\b|changes\s*\(",
+SQLITE_ERROR = 1
+SQLITE_READONLY = 8
+SQLITE_TOOBIG = 18
+_USES_STATE = re.compile(
+    rf"\bpragma(?:_(?:data_version|{'|'.join(CONNECTION_PRAGMAS)}))?\b|\blast_insert_rowid\b|changes\s*\(",
     re.IGNORECASE,
 )
 
 
-@remembered
-def asks_connection(sql: str) -> bool:
+@cache_by_sql
+def depends_on_connection_state(sql: str) -> bool:
     """Return whether a statement's result may depend on connection state; True if in doubt."""
-    small = sql.lower()  # these searches are far faster than the regular expression
-    may_ask = "pragma" in small or "changes" in small or "last_insert_rowid" in small
-    return may_ask and _ASKS.search(sql) is not None
+    lowered = sql.lower()  # these searches are far faster than the regular expression
+    may_depend = "pragma" in lowered or "changes" in lowered or "last_insert_rowid" in lowered
+    return may_depend and _USES_STATE.search(sql) is not None
 
 
-def changed_last(result: sql_pb2.Result) -> int:
+def last_change_count(result: sql_pb2.Result) -> int:
     """Return the number of rows that the last execution of a statement has changed."""
     return result.changes if result.HasField("changes") else result.rows_affected
 
 
-class Kept:
+class SessionState:
     """The pragmas and change counters that SQLite would store for one connection."""
 
     def __init__(self, foreign_keys: bool | None) -> None:
         self.state = sql_pb2.Connection(foreign_keys=foreign_keys)
-        self.counts: sql_pb2.Connection | None = None  # the counters alone, once any is set
+        self.counters: sql_pb2.Connection | None = None  # the counters alone, once any is set
         self.query_only = False
         self._changed = False  # whether the open transaction's leader has an outdated state
 
-    def asked_by(self, sql: str) -> sql_pb2.Connection | None:
+    def state_for_query(self, sql: str) -> sql_pb2.Connection | None:
         """Return the state to send with a query.
 
         Counters are always sent, as a view may read them.
         """
-        return self.state if asks_connection(sql) else self.counts
+        return self.state if depends_on_connection_state(sql) else self.counters
 
-    def news(self) -> sql_pb2.Connection | None:
+    def take_changed_state(self) -> sql_pb2.Connection | None:
         """Return the state if it has changed during the open transaction since the last call."""
         changed, self._changed = self._changed, False
         return self.state if changed else None
 
-    def pragma(self, sql: str, *, in_transaction: bool) -> Rows | None:
+    def handle_pragma(self, sql: str, *, in_transaction: bool) -> ResultSet | None:
         """Set or read a pragma that the client stores. Return None if a server must handle it."""
-        name, value = parted(sql)
-        if name != QUERY_ONLY and name not in SWITCHES:
+        name, value = parse_pragma(sql)
+        if name != QUERY_ONLY and name not in CONNECTION_PRAGMAS:
             return None
-        require_single(sql)
+        require_single_statement(sql)
         if value is None:
-            if name == SWITCHES[0] and not self.state.HasField("foreign_keys"):
+            if name == CONNECTION_PRAGMAS[0] and not self.state.HasField("foreign_keys"):
                 return None
-            held = self.query_only if name == QUERY_ONLY else getattr(self.state, name)
-            return Rows.found(((name, None, None, None, None, None, None),), [(int(held),)])
+            enabled = self.query_only if name == QUERY_ONLY else getattr(self.state, name)
+            return ResultSet.from_local_rows(
+                ((name, None, None, None, None, None, None),), [(int(enabled),)]
+            )
         if name == QUERY_ONLY:
-            self.query_only = is_on(value)
-        elif name != SWITCHES[0] or not in_transaction:  # a no-op in a transaction
-            setattr(self.state, name, is_on(value))
+            self.query_only = is_pragma_on(value)
+        elif name != CONNECTION_PRAGMAS[0] or not in_transaction:  # a no-op in a transaction
+            setattr(self.state, name, is_pragma_on(value))
             self._changed = in_transaction
-        return Rows()
+        return ResultSet()
 
-    def check_writes(self) -> None:
+    def require_writable(self) -> None:
         """Raise OperationalError if ``PRAGMA query_only`` is on."""
         if self.query_only:
             text = "attempt to write a readonly database"
-            raise OperationalError(text, READONLY, "SQLITE_READONLY")
+            raise OperationalError(text, SQLITE_READONLY, "SQLITE_READONLY")
 
-    def committed(self, previous_version: int, version: int) -> None:
+    def record_commit(self, previous_version: int, version: int) -> None:
         """Record that this connection's own commit moved the database between two versions."""
         self.state.own_versions += max(0, version - previous_version)
 
-    def refused(self, verb: str) -> None:
+    def record_constraint_failure(self, verb: str) -> None:
         """Update the counters after a constraint violation has undone a statement."""
-        if verb in CHANGES:
+        if verb in DML_VERBS:
             self.state.changes = 0
-            self._count()
+            self._update_counters()
 
-    def ran(self, verb: str, result: Any) -> None:
+    def record_result(self, verb: str, result: Any) -> None:
         """Update changes(), total_changes() and last_insert_rowid() from a statement's result."""
         state = self.state
         state.total_changes += max(result.total_changes, result.rows_affected)
-        if verb in CHANGES:
-            state.changes = changed_last(result)
-            if verb in INSERTS:
+        if verb in DML_VERBS:
+            state.changes = last_change_count(result)
+            if verb in INSERT_VERBS:
                 state.last_insert_rowid = result.last_insert_rowid
-        if verb in CHANGES or result.total_changes:  # creating a virtual table inserts rows
-            self._count()
+        if verb in DML_VERBS or result.total_changes:  # creating a virtual table inserts rows
+            self._update_counters()
 
     def snapshot(self) -> bytes:
         """Return the serialized state, for ``restore_snapshot``."""
         packed: bytes = self.state.SerializeToString()
         return packed
 
-    def go_back(self, snapshot: bytes) -> None:
+    def restore_snapshot(self, snapshot: bytes) -> None:
         """Restore the state from ``snapshot``, after the statements since then were rolled back."""
         self.state.ParseFromString(snapshot)
-        self._count()
+        self._update_counters()
 
-    def _count(self) -> None:
+    def _update_counters(self) -> None:
         state = self.state
-        self.counts = sql_pb2.Connection(
+        self.counters = sql_pb2.Connection(
             last_insert_rowid=state.last_insert_rowid,
             changes=state.changes,
             total_changes=state.total_changes,

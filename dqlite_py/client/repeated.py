@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dqlite_py.client.rows import Description, Rows
+from dqlite_py.client.rows import Description, ResultSet
 from dqlite_py.client.settings import Consistency
-from dqlite_py.client.values import from_rows, put_parameters
+from dqlite_py.client.values import decode_rows, encode_parameters_into
 from dqlite_py.pb import sql_pb2
 
 
-class Repeated:
+class CachedQuery:
     """The cached request and columns of a short query that ran outside a transaction."""
 
     __slots__ = ("_connection", "_description", "_head", "_level", "_request")
@@ -29,18 +29,21 @@ class Repeated:
         self._head = b""  # the encoded columns with which responses begin
         self._description: Description = ()  # decoded from those columns
 
-    def asked(
+    def encode_request(
         self,
         values: Sequence[Any] | Mapping[str, Any],
         names: Sequence[str],
-        wanted: Consistency,
+        consistency: Consistency,
         connection: sql_pb2.Connection | None,
     ) -> bytes:
         """Return the serialized request with these parameters, consistency and connection state."""
         request = self._request
-        if wanted is not self._level:
-            self._level = wanted
-            request.consistency, request.max_staleness_ms = wanted.level, wanted.max_staleness_ms
+        if consistency is not self._level:
+            self._level = consistency
+            request.consistency, request.max_staleness_ms = (
+                consistency.level,
+                consistency.max_staleness_ms,
+            )
         if connection is not self._connection:
             self._connection = connection
             request.ClearField("connection")
@@ -50,18 +53,18 @@ class Repeated:
             return request.SerializeToString()
         parameters = request.statement.parameters
         try:
-            put_parameters(parameters.add(), values, names)
+            encode_parameters_into(parameters.add(), values, names)
             return request.SerializeToString()
         finally:
             del parameters[:]  # parameters may be large
 
-    def rows(self, data: bytes, answer: sql_pb2.QueryResponse) -> Rows:
+    def decode_rows(self, data: bytes, response: sql_pb2.QueryResponse) -> ResultSet:
         """Return the rows of a response.
 
         ``data`` is its encoding, used to detect changed columns.
         """
-        columns = answer.columns
+        columns = response.columns
         if len(columns) != len(self._description) or not data.startswith(self._head):
-            self._description = Rows(columns).description or ()
+            self._description = ResultSet(columns).description or ()
             self._head = sql_pb2.QueryResponse(columns=columns).SerializeToString()
-        return Rows.found(self._description, from_rows(answer))
+        return ResultSet.from_local_rows(self._description, decode_rows(response))

@@ -14,25 +14,33 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dqlite_py.client import exceptions
-from dqlite_py.client.servers import LOGIN_AGAIN, NOT_DONE, PASSING, Effect, Servers
-from dqlite_py.client.wire import CallFailed, Metadata, Method, Stream, Wire
+from dqlite_py.client.servers import (
+    NOT_EXECUTED_MESSAGES,
+    STALE_TOKEN_MESSAGES,
+    TRANSIENT_CODES,
+    FailoverClient,
+    Idempotency,
+)
+from dqlite_py.client.wire import CallFailed, CallMetadata, CallStream, RpcMethod, Transport
 from dqlite_py.pb import sql_pb2
 
 Request = sql_pb2.RestoreRequest
-Source = sqlite3.Connection | str | os.PathLike[str]
+RestoreSource = sqlite3.Connection | str | os.PathLike[str]
 
-RESTORE: Final = Method("/dqlite.v1.SQL/Restore", sql_pb2.RestoreResponse)
+RESTORE_RPC: Final = RpcMethod("/dqlite.v1.SQL/Restore", sql_pb2.RestoreResponse)
 CHUNK_BYTES: Final = 256 << 10
 CHUNKS_IN_FLIGHT: Final = 8
-ATTEMPTS_MAX: Final = 5  # each uploads the whole file
-LOCKED_S: Final = 10.0  # how long to wait for a source that another connection has locked
+MAX_ATTEMPTS: Final = 5  # each uploads the whole file
+SOURCE_LOCK_TIMEOUT_S: Final = (
+    10.0  # how long to wait for a source that another connection has locked
+)
 _TOO_OLD: Final = "the server runs an older release, which cannot restore a file; upgrade it"
-_COMPANIONS: Final = ("-wal", "-journal")
+_JOURNAL_SUFFIXES: Final = ("-wal", "-journal")
 
 
 # --- the source ---------------------------------------------------------------------------------
 @contextmanager
-def consistent_copy(source: Source) -> Iterator[str]:
+def consistent_copy(source: RestoreSource) -> Iterator[str]:
     """Yield the path of a temporary file with the committed content of ``source``.
 
     The source is not modified. Raises DatabaseError if it cannot be read.
@@ -56,7 +64,7 @@ def consistent_copy(source: Source) -> Iterator[str]:
 def _copy_connection(source: sqlite3.Connection, copy: str) -> None:
     if source.in_transaction:  # its backup() would wait for the transaction to end
         raise exceptions.ProgrammingError("the source has a transaction open: commit it before")
-    deadline_s = time.monotonic() + LOCKED_S
+    deadline_s = time.monotonic() + SOURCE_LOCK_TIMEOUT_S
 
     def give_up_if_locked(status: int, _remaining: int, _total: int) -> None:
         is_locked = status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
@@ -81,7 +89,7 @@ def _copy_file(path: str, copy: str) -> None:
     # SQLite has to write to roll back a hot journal or to index a WAL: let it recover a copy.
     recovered = f"{copy}.source"
     shutil.copyfile(path, recovered)
-    for suffix in _COMPANIONS:
+    for suffix in _JOURNAL_SUFFIXES:
         with suppress(FileNotFoundError):
             shutil.copyfile(path + suffix, recovered + suffix)
     with closing(sqlite3.connect(recovered)) as source:
@@ -100,8 +108,8 @@ def _copy_whole_pages(source: sqlite3.Connection, path: str, copy: str) -> None:
 
 
 # --- the upload ---------------------------------------------------------------------------------
-async def upload(
-    servers: Servers, database: str, path: str, key: str, progress: Callable[[int], Any]
+async def upload_database(
+    servers: FailoverClient, database: str, path: str, key: str, progress: Callable[[int], Any]
 ) -> int:
     """Replace a database with the file at ``path``, which must not change; return its version.
 
@@ -109,14 +117,17 @@ async def upload(
     repeated under the same idempotency ``key``. Raises OutcomeUnknown if the restore may have taken
     effect; after any other error of the driver it has not.
     """
-    attempt = _Attempts(
+    attempt = _RestoreUpload(
         servers, Request.Begin(database=database, idempotency_key=key), path, progress
     )
-    for attempts_left in reversed(range(ATTEMPTS_MAX)):
+    for attempts_left in reversed(range(MAX_ATTEMPTS)):
         try:
             return await attempt.run()
         except CallFailed as failure:
-            is_transient = failure.code in PASSING or failure.detail in NOT_DONE | LOGIN_AGAIN
+            is_transient = (
+                failure.code in TRANSIENT_CODES
+                or failure.detail in NOT_EXECUTED_MESSAGES | STALE_TOKEN_MESSAGES
+            )
             reason = failure.detail or failure.code
             if not (is_transient and attempts_left):
                 error: exceptions.Error = exceptions.OperationalError(f"restore failed: {reason}")
@@ -129,11 +140,15 @@ async def upload(
     raise error
 
 
-class _Attempts:
+class _RestoreUpload:
     """The upload of one file for a restore, with the state that its retries share."""
 
     def __init__(
-        self, servers: Servers, begin: Request.Begin, path: str, progress: Callable[[int], Any]
+        self,
+        servers: FailoverClient,
+        begin: Request.Begin,
+        path: str,
+        progress: Callable[[int], Any],
     ) -> None:
         self._servers = servers
         self._begin = Request(begin=begin)
@@ -149,32 +164,34 @@ class _Attempts:
 
         Raises CallFailed, or a DatabaseError from the server.
         """
-        stream = await self._servers.reach(self._open, Effect.NONE)
+        stream = await self._servers.call_with_failover(self._open, Idempotency.IDEMPOTENT)
         try:
             sha256 = await self._send_file(stream)
             try:
                 await stream.send(Request(commit=Request.Commit(sha256=sha256)))
                 return int((await _receive(stream)).version)
             except CallFailed as failure:
-                is_unsure = failure.code in {*PASSING, "INTERNAL", "UNKNOWN"}
-                self.may_have_committed |= is_unsure and failure.detail not in NOT_DONE
+                is_unsure = failure.code in {*TRANSIENT_CODES, "INTERNAL", "UNKNOWN"}
+                self.may_have_committed |= is_unsure and failure.detail not in NOT_EXECUTED_MESSAGES
                 raise
         finally:
             stream.cancel()
 
-    async def _open(self, wire: Wire, metadata: Metadata, _left_s: float) -> Stream:
-        stream = await wire.converse(RESTORE, [self._begin], metadata)
+    async def _open(
+        self, transport: Transport, metadata: CallMetadata, _left_s: float
+    ) -> CallStream:
+        stream = await transport.open_bidi_stream(RESTORE_RPC, [self._begin], metadata)
         try:
             await _receive(stream)
         except BaseException as error:
             stream.cancel()
             if isinstance(error, CallFailed) and error.code == "UNIMPLEMENTED":
                 # Try the other servers.
-                raise CallFailed("UNAVAILABLE", _TOO_OLD, lasting=True) from None
+                raise CallFailed("UNAVAILABLE", _TOO_OLD, is_permanent=True) from None
             raise
         return stream
 
-    async def _send_file(self, stream: Stream) -> bytes:
+    async def _send_file(self, stream: CallStream) -> bytes:
         """Send all chunks and wait for their responses; return the SHA-256 of the file."""
         digest, in_flight = hashlib.sha256(), 0
         with open(self._path, "rb") as file:  # noqa: ASYNC230 - only blocking connections restore
@@ -184,26 +201,26 @@ class _Attempts:
                     await stream.send(Request(data=chunk))
                 in_flight += 1
                 if in_flight == CHUNKS_IN_FLIGHT:
-                    await self._acknowledged(stream)
+                    await self._await_acknowledgement(stream)
                     in_flight -= 1
         for _ in range(in_flight):
-            await self._acknowledged(stream)
+            await self._await_acknowledgement(stream)
         return digest.digest()
 
-    async def _acknowledged(self, stream: Stream) -> None:
+    async def _await_acknowledgement(self, stream: CallStream) -> None:
         received_bytes = (await _receive(stream)).received_bytes
         if received_bytes > self._reported_bytes:  # a repeated upload does not count twice
             self._reported_bytes = received_bytes
             self._progress(received_bytes)
         if self._servers.interruptions != self._interruptions:
-            raise exceptions.interrupted()
+            raise exceptions.interrupted_error()
 
 
-async def _receive(stream: Stream) -> Any:
+async def _receive(stream: CallStream) -> Any:
     """Return the next response. Raises CallFailed, or a DatabaseError that the server reports."""
     response = await stream.receive()
     if response is None:
         raise CallFailed("UNAVAILABLE", "the server ended the stream")
     if response.HasField("error"):
-        raise exceptions.from_statement(response.error)
+        raise exceptions.from_statement_error(response.error)
     return response

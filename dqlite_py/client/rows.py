@@ -6,59 +6,61 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
-from dqlite_py.client.exceptions import OperationalError, from_statement, interrupted
-from dqlite_py.client.values import from_rows
-from dqlite_py.client.wire import CallFailed, Interrupted, Stream
+from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
+from dqlite_py.client.values import decode_rows
+from dqlite_py.client.wire import CallFailed, CallInterrupted, CallStream
 from dqlite_py.pb import sql_pb2
 
-INSERTS = {"INSERT", "REPLACE"}
-CHANGES = INSERTS | {"UPDATE", "DELETE"}
+INSERT_VERBS = {"INSERT", "REPLACE"}
+DML_VERBS = INSERT_VERBS | {"UPDATE", "DELETE"}
 
 
 # PEP 249's description: the name of each column, and its declared type if it has one.
 Description = tuple[tuple[str, str | None, None, None, None, None, None], ...]
 
 
-class Rows:
+class ResultSet:
     """The result of one statement. Its rows are fetched in order, each once.
 
     ``description`` is None if the statement returns no columns.
     """
 
-    __slots__ = ("_failure", "_here", "_stream", "changed", "description", "last_insert_rowid")
+    __slots__ = ("_buffer", "_failure", "_stream", "description", "last_insert_rowid", "rowcount")
 
     def __init__(
         self,
         columns: Sequence[sql_pb2.Column] = (),
         rows: Iterable[tuple[Any, ...]] = (),
         *,
-        changed: int = -1,
+        rowcount: int = -1,
         last_insert_rowid: int | None = None,
-        stream: Stream | None = None,
+        stream: CallStream | None = None,
     ) -> None:
         self.description: Description | None = None
         if columns:
             self.description = tuple(
                 [
-                    (one.name, one.declared_type or None, None, None, None, None, None)
-                    for one in columns
+                    (column.name, column.declared_type or None, None, None, None, None, None)
+                    for column in columns
                 ]
             )
-        self.changed = changed
+        self.rowcount = rowcount
         self.last_insert_rowid = last_insert_rowid
-        self._here = deque(rows)
+        self._buffer = deque(rows)
         self._stream = stream
         self._failure = ""  # once the stream has broken, every fetch fails
 
     @classmethod
-    def found(cls, description: Description, rows: Iterable[tuple[Any, ...]]) -> Rows:
+    def from_local_rows(
+        cls, description: Description, rows: Iterable[tuple[Any, ...]]
+    ) -> ResultSet:
         """Return a result set for rows that are already in memory."""
         self = cls()
         self.description = description or None
-        self._here = deque(rows)
+        self._buffer = deque(rows)
         return self
 
-    async def take(self, count: int | None = None) -> list[tuple[Any, ...]]:
+    async def fetch(self, count: int | None = None) -> list[tuple[Any, ...]]:
         """Return the next ``count`` rows, or all if it is None; fewer if the result ends.
 
         Raises OperationalError if the stream breaks, or the statement's own error. The rows that
@@ -66,19 +68,19 @@ class Rows:
         """
         if count is not None and count < 0:  # as in sqlite3's fetchmany()
             count = None
-        await self.arrive(count)
-        here = self._here
-        if count is None or count >= len(here):
-            taken = list(here)
-            here.clear()
+        await self.prefetch(count)
+        buffer = self._buffer
+        if count is None or count >= len(buffer):
+            taken = list(buffer)
+            buffer.clear()
             return taken
-        return [here.popleft() for _ in range(count)]
+        return [buffer.popleft() for _ in range(count)]
 
-    async def arrive(self, count: int | None = None) -> None:
+    async def prefetch(self, count: int | None = None) -> None:
         """Wait until ``count`` rows, or all, are buffered. Raises the same errors as ``fetch``."""
         if self._failure:
             raise OperationalError(self._failure)
-        while self._stream is not None and (count is None or len(self._here) < count):
+        while self._stream is not None and (count is None or len(self._buffer) < count):
             try:
                 await self._receive(self._stream)
             except BaseException:
@@ -86,31 +88,31 @@ class Rows:
                     self._stream.cancel()  # a chunk may be missing, so the next fetch must fail
                 raise
 
-    def take_here(self) -> tuple[Any, ...] | None:
+    def pop_buffered_row(self) -> tuple[Any, ...] | None:
         """Return the next row if it is already buffered, else None."""
-        return self._here.popleft() if self._here else None
+        return self._buffer.popleft() if self._buffer else None
 
-    def rest_here(self) -> list[tuple[Any, ...]] | None:
+    def pop_all_if_complete(self) -> list[tuple[Any, ...]] | None:
         """Return all remaining rows if the stream has ended successfully, else None."""
         if self._stream is not None or self._failure:
             return None
-        rest = list(self._here)
-        self._here.clear()
+        rest = list(self._buffer)
+        self._buffer.clear()
         return rest
 
     def close(self) -> None:
         """Discard the buffered rows and cancel the stream."""
-        self._here.clear()
+        self._buffer.clear()
         if self._stream is not None:
             self._stream.cancel()
             self._stream = None
 
-    async def _receive(self, stream: Stream) -> None:
+    async def _receive(self, stream: CallStream) -> None:
         try:
             response = await stream.receive()
-        except Interrupted:
+        except CallInterrupted:
             self.close()
-            raise interrupted() from None
+            raise interrupted_error() from None
         except CallFailed as failure:
             self.close()
             self._failure = f"the rows broke off, read again: {failure.detail or failure.code}"
@@ -119,21 +121,21 @@ class Rows:
             self._stream = None
         elif response.HasField("error"):
             self.close()
-            raise from_statement(response.error)
+            raise from_statement_error(response.error)
         else:
-            self._here.extend(from_rows(response))
+            self._buffer.extend(decode_rows(response))
 
 
-NO_ROWS = Rows()  # shared by all cursors that have not run a statement
+NO_ROWS = ResultSet()  # shared by all cursors that have not run a statement
 
 
-def of_result(result: sql_pb2.Result, verb: str) -> Rows:
+def to_result_set(result: sql_pb2.Result, verb: str) -> ResultSet:
     """Return the result set of a statement that ran on the leader, with its change counters."""
-    return Rows(
+    return ResultSet(
         result.columns,
-        from_rows(result),
-        changed=result.rows_affected if verb in CHANGES else -1,
-        last_insert_rowid=result.last_insert_rowid if verb in INSERTS else None,
+        decode_rows(result),
+        rowcount=result.rows_affected if verb in DML_VERBS else -1,
+        last_insert_rowid=result.last_insert_rowid if verb in INSERT_VERBS else None,
     )
 
 
@@ -145,7 +147,7 @@ class Row(tuple[Any, ...]):
     """
 
     _description: tuple[tuple[Any, ...], ...]
-    _places: dict[str, int] | None = None  # built at the first lookup by name
+    _index_by_name: dict[str, int] | None = None  # built at the first lookup by name
 
     def __new__(cls, cursor: Any, values: tuple[Any, ...]) -> Self:
         """Create a row with the column names of ``cursor.description``."""
@@ -160,12 +162,12 @@ class Row(tuple[Any, ...]):
     def __getitem__(self, key: Any) -> Any:
         if not isinstance(key, str):
             return super().__getitem__(key)
-        if self._places is None:  # names ignore case; the first duplicate wins
-            self._places = {
+        if self._index_by_name is None:  # names ignore case; the first duplicate wins
+            self._index_by_name = {
                 column[0].lower(): place
                 for place, column in reversed(list(enumerate(self._description)))
             }
         try:
-            return super().__getitem__(self._places[key.lower()])
+            return super().__getitem__(self._index_by_name[key.lower()])
         except KeyError:
             raise IndexError(f"no column {key!r}") from None

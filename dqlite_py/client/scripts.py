@@ -13,12 +13,12 @@ from typing import Any
 
 from dqlite_py import inserts, sqltext
 from dqlite_py.client import statements
-from dqlite_py.client.exceptions import INTERRUPTED, Error, TransactionLost
-from dqlite_py.client.rows import CHANGES
-from dqlite_py.client.session import REQUEST_MAX_BYTES, Session
+from dqlite_py.client.exceptions import INTERRUPTED_MESSAGE, Error, TransactionLost
+from dqlite_py.client.rows import DML_VERBS
+from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
 
-MIN_STATEMENTS = 32  # fewer are not worth the query that checks the foreign keys
-BATCH_STATEMENTS = 1000
+MIN_STATEMENTS_TO_BATCH = 32  # fewer are not worth the query that checks the foreign keys
+MAX_BATCH_STATEMENTS = 1000
 _ENDS_OR_BEGINS = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"}
 _SAVEPOINT = "dqlite_py_merged_inserts"
 # Whether foreign keys are on, whether one refers to its own table, and whether one is deferred.
@@ -29,39 +29,43 @@ _FOREIGN_KEYS = """SELECT foreign_keys,
     FROM pragma_foreign_keys"""
 
 
-async def execute_script(session: Session, script: str) -> None:
+async def execute_script(session: DriverSession, script: str) -> None:
     """Commit the open transaction, then run the statements of a script atomically.
 
     A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma of the
     connection takes effect at its position, so it splits the script into separate transactions.
     """
-    session.check_usable()
+    session.require_usable()
     await session.commit()
     before, session.autocommit = session.autocommit, True
     try:
-        await session.guarded(Script(session).run(script))
+        await session.abort_if_interrupted(ScriptRunner(session).run(script))
     finally:
         session.autocommit = before
 
 
-async def execute_changes(session: Session, texts: Sequence[str]) -> None:
+async def execute_dml(session: DriverSession, texts: Sequence[str]) -> None:
     """Run INSERT, UPDATE and DELETE statements until one fails. Requires autocommit mode."""
-    session.check_usable()
-    await session.guarded(Script(session).change_rows(texts))
+    session.require_usable()
+    await session.abort_if_interrupted(ScriptRunner(session).run_dml(texts))
 
 
-class Script:
+class ScriptRunner:
     """The runner of one script, on a session that is in autocommit mode."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: DriverSession) -> None:
         self._session = session
-        self._max_characters = REQUEST_MAX_BYTES // 4  # per request; a character has up to 4 bytes
+        self._max_characters = MAX_REQUEST_BYTES // 4  # per request; a character has up to 4 bytes
         self._foreign_keys: tuple[Any, ...] | None = None  # the row of _FOREIGN_KEYS
         self._declares_foreign_key = self._declares_deferred = False
 
     async def run(self, script: str) -> None:
         """Run the statements. ``execute_script`` describes which of them share a transaction."""
-        parts = [(verb, sql) for sql in sqltext.split(script) if (verb := sqltext.verb(sql))]
+        parts = [
+            (verb, sql)
+            for sql in sqltext.split_statements(script)
+            if (verb := sqltext.statement_verb(sql))
+        ]
         definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
         self._declares_deferred = "deferred" in definitions
@@ -74,7 +78,7 @@ class Script:
     async def _atomically(self, parts: Sequence[tuple[str, str]]) -> None:
         """Run the statements in one transaction, and in one request if they fit."""
         session, texts = self._session, [sql for _, sql in parts]
-        session.kept.check_writes()
+        session.session_state.require_writable()
         if sum(map(len, texts)) >= self._max_characters:
             try:
                 await self._in_order([("BEGIN", "BEGIN"), *parts, ("COMMIT", "COMMIT")])
@@ -83,19 +87,19 @@ class Script:
                 raise
             return
         self._trace(texts)
-        if len(texts) >= MIN_STATEMENTS:
-            may_merge, _ = await self._shortcuts()
-            merged = list(inserts.merged(texts)) if may_merge else texts
-            if len(merged) < len(texts) and await self._try_at_once(merged):
+        if len(texts) >= MIN_STATEMENTS_TO_BATCH:
+            may_merge, _ = await self._allowed_optimizations()
+            merged = list(inserts.merge_inserts(texts)) if may_merge else texts
+            if len(merged) < len(texts) and await self._try_in_one_request(merged):
                 return
-        await session.execute_at_once(texts)
+        await session.execute_in_one_request(texts)
 
     async def _in_order(self, parts: Sequence[tuple[str, str]]) -> None:
         """Run statements until one fails. Outside a transaction, those before it stay committed."""
-        for changes_rows, group in groupby(parts, lambda part: part[0] in CHANGES):
+        for changes_rows, group in groupby(parts, lambda part: part[0] in DML_VERBS):
             texts = [sql for _, sql in group]
             if changes_rows and len(texts) > 1:
-                await self.change_rows(texts)
+                await self.run_dml(texts)
             else:
                 await self._one_by_one(texts)
 
@@ -103,20 +107,20 @@ class Script:
         for sql in texts:
             (await self._session.execute(sql, ())).close()
 
-    async def change_rows(self, texts: Sequence[str]) -> None:
+    async def run_dml(self, texts: Sequence[str]) -> None:
         """Run INSERT, UPDATE and DELETE statements until one fails; rows are discarded."""
-        self._session.kept.check_writes()
+        self._session.session_state.require_writable()
         may_merge = may_share = False
-        if len(texts) >= MIN_STATEMENTS:
-            may_merge, may_share = await self._shortcuts()
+        if len(texts) >= MIN_STATEMENTS_TO_BATCH:
+            may_merge, may_share = await self._allowed_optimizations()
         for chunk in self._chunks(texts):
-            merged = list(inserts.merged(chunk)) if may_merge else chunk
+            merged = list(inserts.merge_inserts(chunk)) if may_merge else chunk
             if self._session.in_transaction:
                 if len(merged) < len(chunk) and await self._try_in_savepoint(merged):
                     self._trace(chunk)
                 else:
                     await self._in_batches(chunk, traces=True)
-            elif may_share and await self._try_at_once(merged):
+            elif may_share and await self._try_in_one_request(merged):
                 self._trace(chunk)
             else:
                 await self._one_by_one(chunk)
@@ -126,48 +130,52 @@ class Script:
         for end, sql in enumerate(texts):
             characters += len(sql)
             if end > start and (
-                characters > self._max_characters or end - start == BATCH_STATEMENTS
+                characters > self._max_characters or end - start == MAX_BATCH_STATEMENTS
             ):
                 yield texts[start:end]
                 start, characters = end, len(sql)
         yield texts[start:]
 
-    async def _shortcuts(self) -> tuple[bool, bool]:
+    async def _allowed_optimizations(self) -> tuple[bool, bool]:
         """Return whether INSERTs may be merged, and whether statements may share a commit.
 
         Merging would postpone the check of a foreign key that refers to its own table, and sharing
         that of a deferred one. The schema is queried once; the script's own text covers the rest.
         """
-        state = self._session.kept.state
+        state = self._session.session_state.state
         if state.HasField("foreign_keys") and not state.foreign_keys:
             return True, True
         if self._foreign_keys is None:
-            self._foreign_keys = await self._session.probe(_FOREIGN_KEYS) or (True, True, True)
+            self._foreign_keys = await self._session.query_first_row(_FOREIGN_KEYS) or (
+                True,
+                True,
+                True,
+            )
         by_default, refers_to_itself, is_deferred = self._foreign_keys
         if not (by_default or state.foreign_keys):
             return True, True
         may_merge = not (refers_to_itself or self._declares_foreign_key)
         return may_merge, not (is_deferred or self._declares_deferred)
 
-    async def _try_at_once(self, texts: Sequence[str]) -> bool:
+    async def _try_in_one_request(self, texts: Sequence[str]) -> bool:
         """Commit statements in one request. Return False if one fails, which undoes all of them."""
         try:
-            await self._session.execute_at_once(texts)
+            await self._session.execute_in_one_request(texts)
         except Error as error:
-            if not _is_refusal(error):
+            if not _is_statement_error(error):
                 raise
             return False
         return True
 
     async def _try_in_savepoint(self, texts: Sequence[str]) -> bool:
         """Run statements in the open transaction. If one fails, undo them all and return False."""
-        before = self._session.kept.snapshot()
+        before = self._session.session_state.snapshot()
         try:
             await self._in_batches([f"SAVEPOINT {_SAVEPOINT}", *texts, f"RELEASE {_SAVEPOINT}"])
         except Error as error:
-            if not (_is_refusal(error) and self._session.accepts_statements):
+            if not (_is_statement_error(error) and self._session.accepts_statements):
                 raise
-            self._session.kept.go_back(before)
+            self._session.session_state.restore_snapshot(before)
             await self._in_batches([f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}"])
             return False
         return True
@@ -184,10 +192,10 @@ class Script:
 
 def _sets_connection(part: tuple[str, str]) -> bool:
     verb, sql = part
-    return verb == "PRAGMA" and statements.reads(sql)
+    return verb == "PRAGMA" and statements.is_read_only(sql)
 
 
-def _is_refusal(error: Error) -> bool:
+def _is_statement_error(error: Error) -> bool:
     """Return whether SQLite failed a statement, except by an interrupt or a lost transaction."""
     is_sqlites = error.sqlite_errorcode is not None and not isinstance(error, TransactionLost)
-    return is_sqlites and str(error) != INTERRUPTED
+    return is_sqlites and str(error) != INTERRUPTED_MESSAGE

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from dqlite_py import sqltext
 from dqlite_py.client import databases, statements
 from dqlite_py.client.exceptions import (
-    CLOSED,
+    CLOSED_MESSAGE,
     TIMED_OUT,
     DataError,
     Error,
@@ -26,75 +26,88 @@ from dqlite_py.client.exceptions import (
     OutcomeUnknown,
     ProgrammingError,
     TransactionLost,
-    changed_meanwhile,
-    from_statement,
-    is_denied,
-    is_of_no_database,
-    locked,
+    from_statement_error,
+    is_no_such_database,
+    is_permission_denied,
+    locked_error,
+    read_conflict_error,
 )
-from dqlite_py.client.pragmas import ERROR, TOO_LARGE, Kept, asks_connection, changed_last
-from dqlite_py.client.repeated import Repeated
-from dqlite_py.client.restore import upload
-from dqlite_py.client.rows import CHANGES, Rows, of_result
-from dqlite_py.client.servers import Effect, Servers
-from dqlite_py.client.settings import BY_LEVEL, Consistency, Settings
-from dqlite_py.client.transaction import Reads, Request, Transaction
-from dqlite_py.client.values import SEQUENCES, from_rows, put_parameters
+from dqlite_py.client.pragmas import (
+    SQLITE_ERROR,
+    SQLITE_TOOBIG,
+    SessionState,
+    depends_on_connection_state,
+    last_change_count,
+)
+from dqlite_py.client.repeated import CachedQuery
+from dqlite_py.client.restore import upload_database
+from dqlite_py.client.rows import DML_VERBS, ResultSet, to_result_set
+from dqlite_py.client.servers import FailoverClient, Idempotency
+from dqlite_py.client.settings import LEGACY_TRANSACTION_CONTROL, Consistency, Settings
+from dqlite_py.client.transaction import ClientTransaction, ReadSet, Request
+from dqlite_py.client.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
 from dqlite_py.client.wire import (
-    EXECUTE,
-    INTERRUPT,
-    QUERY,
-    READ,
+    EXECUTE_RPC,
+    INTERRUPT_RPC,
+    QUERY_RPC,
+    READ_RPC,
     CallFailed,
-    Metadata,
-    Stream,
-    Wire,
+    CallMetadata,
+    CallStream,
+    Transport,
 )
-from dqlite_py.client.write_keys import TOO_OLD, WriteKeys, fence_failed, is_stale
+from dqlite_py.client.write_keys import (
+    KEY_TOO_OLD_MESSAGE,
+    IdempotencyKeyGenerator,
+    fence_failed_error,
+    is_stale_key_error,
+)
 from dqlite_py.pb import sql_pb2
 
 T = TypeVar("T")
-Values = Sequence[Any] | Mapping[str, Any]
+ParameterValues = Sequence[Any] | Mapping[str, Any]
 
 # Servers refuse requests above their limit (--max-request-bytes, 1.5 MiB by default).
-REQUEST_MAX_BYTES = 1 << 20
-FRAMING_BYTES = 8  # per parameter set; may exceed the set's own size
-REPEATS_MAX = 5  # for a transaction that is lost repeatedly
-SAVEPOINTS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
-READS_BELONG = {"IMMEDIATE", "SERIALIZABLE"}
-STREAMED_MAX = 256
-REPEATED_MAX = 256
-NOTHING = sql_pb2.Statement(sql="SELECT 1")
+MAX_REQUEST_BYTES = 1 << 20
+PARAMETER_FRAMING_BYTES = 8  # per parameter set; may exceed the set's own size
+MAX_REPLAYS = 5  # for a transaction that is lost repeatedly
+SAVEPOINT_VERBS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
+LEVELS_THAT_ISOLATE_READS = {"IMMEDIATE", "SERIALIZABLE"}
+MAX_KNOWN_STREAMED_QUERIES = 256
+MAX_CACHED_QUERIES = 256
+PROBE_STATEMENT = sql_pb2.Statement(sql="SELECT 1")
 
 
-class Session:
+class DriverSession:
     """The state of one connection: its database, its settings and its open transaction."""
 
-    def __init__(self, settings: Settings, servers: Servers) -> None:
+    def __init__(self, settings: Settings, servers: FailoverClient) -> None:
         self.settings = settings
         self.consistency = Consistency.parse(settings.consistency)
         self.isolation_level = settings.isolation_level
         self.autocommit = settings.autocommit or self.isolation_level is None
         self.closed = False
         self.servers = servers
-        self.lending: Any = None  # registry of Python functions; embedded sessions only
-        self.trace: Callable[[str], Any] = _untold  # is called with each statement
-        self.kept = Kept(settings.foreign_keys)
+        self.app_functions: Any = None  # registry of Python functions; embedded sessions only
+        self.trace: Callable[[str], Any] = _no_trace  # is called with each statement
+        self.session_state = SessionState(settings.foreign_keys)
         self.text_factory: Any = str  # converts TEXT values; gets UTF-8 unless it is str
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
-        self.release_commits = True
-        self.ddl_begins = False  # whether a schema change begins a transaction under IMMEDIATE
-        self._transaction: Transaction | None = None
+        self.commits_on_release = True
+        self.ddl_begins_transaction = (
+            False  # whether a schema change begins a transaction under IMMEDIATE
+        )
+        self._transaction: ClientTransaction | None = None
         # Why the last commit failed, until the next statement or rollback.
         self._commit_failure: Error | None = None
         # The open savepoints, if one began the transaction.
         self._savepoints: list[str] | None = None
-        self._reads = Reads()  # the reads that the next transaction depends on
-        self._rests_on = Reads()  # the reads that the open one depends on
-        self._keys = WriteKeys()
+        self._reads = ReadSet()  # the reads that the next transaction depends on
+        self._transaction_reads = ReadSet()  # the reads that the open one depends on
+        self._keys = IdempotencyKeyGenerator()
         self._streamed: set[int] = set()  # hashes of queries whose results need a stream
-        self._repeated: dict[str, Repeated] = {}  # queries with short results, by SQL text
+        self._query_cache: dict[str, CachedQuery] = {}  # queries with short results, by SQL text
 
     @property
     def in_transaction(self) -> bool:
@@ -104,19 +117,19 @@ class Session:
     @property
     def accepts_statements(self) -> bool:
         """Whether a transaction is open on the server, and has not been lost."""
-        return self._transaction is not None and self._transaction.open
+        return self._transaction is not None and self._transaction.is_open
 
     @property
-    def control(self) -> int:
+    def autocommit_value(self) -> int:
         """The value of ``Connection.autocommit``: True, or -1 if ``isolation_level`` decides.
 
         That -1 is falsy unless each statement commits by itself.
         """
         if not self.autocommit:
-            return BY_LEVEL
-        return True if self.isolation_level is not None else int(BY_LEVEL)
+            return LEGACY_TRANSACTION_CONTROL
+        return True if self.isolation_level is not None else int(LEGACY_TRANSACTION_CONTROL)
 
-    def set_control(self, value: int) -> None:
+    def set_autocommit_value(self, value: int) -> None:
         """Apply a value that was assigned to ``Connection.autocommit``."""
         if value not in {True, False, -1}:
             raise ValueError("autocommit is True, False or sqlite3.LEGACY_TRANSACTION_CONTROL")
@@ -130,56 +143,63 @@ class Session:
     async def connect(self) -> None:
         """Check that the database responds. Create it if it is missing and the settings say so."""
         try:
-            await self._contact(self.consistency)
+            await self._probe_database(self.consistency)
         except OperationalError as error:
-            if not (self.settings.create and is_of_no_database(error)):
+            if not (self.settings.create and is_no_such_database(error)):
                 raise
-            await databases.create(self.servers, self.settings.database, if_absent=True)
-            await self._contact(self.consistency)
+            await databases.create_database(self.servers, self.settings.database, if_absent=True)
+            await self._probe_database(self.consistency)
 
-    async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
+    async def execute(
+        self, sql: str, values: ParameterValues, consistency: str | None = None
+    ) -> ResultSet:
         """Run one statement with one set of parameters, and return its result."""
-        if self._commit_failure is not None and sqltext.verb(sql) not in {"COMMIT", "END"}:
+        if self._commit_failure is not None and sqltext.statement_verb(sql) not in {
+            "COMMIT",
+            "END",
+        }:
             self._commit_failure = None
-        repeated = self._repeated.get(sql)
-        if repeated is not None and self._reads_alone():
-            wanted = self.consistency if consistency is None else Consistency.parse(consistency)
+        cached = self._query_cache.get(sql)
+        if cached is not None and self._reads_outside_transaction():
+            level = self.consistency if consistency is None else Consistency.parse(consistency)
             try:
-                return await self._repeat(repeated, sql, values, wanted)
+                return await self._run_cached_query(cached, sql, values, level)
             except BaseException:
-                self._repeated.pop(sql, None)  # an interruption may have left it half updated
+                self._query_cache.pop(sql, None)  # an interruption may have left it half updated
                 raise
         statement = _statement(sql)
         if type(values) is not tuple or values:
-            names = () if type(values) in SEQUENCES else statements.parameter_names(sql)
-            put_parameters(statement.parameters.add(), values, names)
-        verb = sqltext.verb(sql)
-        if verb in CONTROL:
+            names = () if type(values) in SEQUENCE_TYPES else statements.parameter_names(sql)
+            encode_parameters_into(statement.parameters.add(), values, names)
+        verb = sqltext.statement_verb(sql)
+        if verb in CONTROL_HANDLERS:
             self._check_open()
-            statements.control(sql)
+            statements.require_transaction_control(sql)
             if verb == "BEGIN":
                 self.trace(sql)
-            await CONTROL[verb](self)
-            return Rows()
+            await CONTROL_HANDLERS[verb](self)
+            return ResultSet()
         if self.closed or self._transaction is not None:
-            self.check_usable()
+            self.require_usable()
         if verb == "PRAGMA":
-            told = self.kept.pragma(sql, in_transaction=self.in_transaction)
-            if told is not None:
+            rows = self.session_state.handle_pragma(sql, in_transaction=self.in_transaction)
+            if rows is not None:
                 self.trace(sql)
-                return told
-        reads = statements.reads(sql)
-        if reads and self._reads_alone():
+                return rows
+        reads = statements.is_read_only(sql)
+        if reads and self._reads_outside_transaction():
             self.trace(sql)
-            wanted = self.consistency if consistency is None else Consistency.parse(consistency)
-            return await self._query(statement, wanted)
-        if verb in SAVEPOINTS:
-            return of_result(await self.guarded(self._run_savepoint(statement)), verb)
+            level = self.consistency if consistency is None else Consistency.parse(consistency)
+            return await self._query(statement, level)
+        if verb in SAVEPOINT_VERBS:
+            return to_result_set(
+                await self.abort_if_interrupted(self._run_savepoint(statement)), verb
+            )
         if not reads:
-            self.kept.check_writes()
-        return of_result(await self.guarded(self._run(verb, [statement])), verb)
+            self.session_state.require_writable()
+        return to_result_set(await self.abort_if_interrupted(self._run(verb, [statement])), verb)
 
-    async def guarded(self, operation: Awaitable[T]) -> T:
+    async def abort_if_interrupted(self, operation: Awaitable[T]) -> T:
         """Await an operation, and abort the open transaction if the operation is interrupted.
 
         Any exception other than the driver's own is an interruption: a cancellation, or whatever a
@@ -194,96 +214,100 @@ class Session:
                 self._transaction.abort()
             raise
 
-    def _reads_alone(self) -> bool:
+    def _reads_outside_transaction(self) -> bool:
         """Return whether a query would run outside of any transaction."""
         holds = not self.autocommit and self.isolation_level == "IMMEDIATE"
         return self._transaction is None and not holds and not self.closed
 
-    async def execute_many(self, sql: str, runs: Iterable[Values]) -> Rows:
+    async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
         """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
-        self.check_usable()
-        verb = sqltext.verb(sql)
-        if verb in CONTROL or verb in SAVEPOINTS or statements.reads(sql):
+        self.require_usable()
+        verb = sqltext.statement_verb(sql)
+        if verb in CONTROL_HANDLERS or verb in SAVEPOINT_VERBS or statements.is_read_only(sql):
             raise ProgrammingError("executemany() is for statements that write")
-        self.kept.check_writes()
-        pieces = list(_pieces(sql, runs))
-        if not pieces:
-            return Rows(changed=0)
-        rows = of_result(await self.guarded(self._run(verb, pieces)), verb)
+        self.session_state.require_writable()
+        chunks = list(_chunk_parameters(sql, runs))
+        if not chunks:
+            return ResultSet(rowcount=0)
+        rows = to_result_set(await self.abort_if_interrupted(self._run(verb, chunks)), verb)
         rows.last_insert_rowid = None
         return rows
 
-    async def execute_at_once(self, texts: Sequence[str]) -> None:
+    async def execute_in_one_request(self, texts: Sequence[str]) -> None:
         """Commit statements together in one request, without tracing them."""
-        results = await self._at_once([_statement(sql) for sql in texts])
+        results = await self._commit_in_one_request([_statement(sql) for sql in texts])
         for sql, result in zip(texts, results, strict=True):
-            self.kept.ran(sqltext.verb(sql), result)
+            self.session_state.record_result(sqltext.statement_verb(sql), result)
 
     async def execute_batch(self, texts: Sequence[str], *, traces: bool) -> int:
         """Run a prefix of the statements in the open transaction, and return its length (maybe 0).
 
         The statements before one that fails stay in effect. Their rows are discarded.
         """
-        self.check_usable()
+        self.require_usable()
         assert self._transaction is not None, "the caller has begun one"
-        request = self._transaction.batch_of(map(_statement, texts), self.kept.state)
+        request = self._transaction.batch_request(map(_statement, texts), self.session_state.state)
         failure: list[Error] = []
         try:
-            await self._ask(request)
+            await self._request(request)
         except Error as error:
             failure.append(error)
         results = self._transaction.results
         for sql in texts[: len(results) + len(failure)] if traces else ():
             self.trace(sql)
         for sql, result in zip(texts, results, strict=False):
-            self.kept.ran(sqltext.verb(sql), result)
+            self.session_state.record_result(sqltext.statement_verb(sql), result)
         if not failure:
             return len(results)
         if isinstance(failure[0], IntegrityError):
-            self.kept.refused(sqltext.verb(texts[len(results)]))
+            self.session_state.record_constraint_failure(
+                sqltext.statement_verb(texts[len(results)])
+            )
         self._forget_ended()
         raise failure.pop()
 
-    async def probe(self, sql: str) -> tuple[Any, ...] | None:
+    async def query_first_row(self, sql: str) -> tuple[Any, ...] | None:
         """Run an internal query and return its first row, or None if the server refuses it."""
         try:
             if self._transaction is None:
-                rows = await self._own_query(_statement(sql), Consistency())
+                rows = await self._internal_query(_statement(sql), Consistency())
             else:
-                rows = of_result(await self._in_transaction([_statement(sql)]), "SELECT")
+                rows = to_result_set(await self._in_transaction([_statement(sql)]), "SELECT")
         except Error as error:
-            if not (is_denied(error) or error.sqlite_errorcode == ERROR):
+            if not (is_permission_denied(error) or error.sqlite_errorcode == SQLITE_ERROR):
                 raise
             return None
-        return (await rows.take())[0]
+        return (await rows.fetch())[0]
 
-    async def write_blob(self, pieces: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
+    async def write_blob(self, chunks: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
         """Write chunks of a blob. In autocommit mode they share one new transaction."""
-        self.check_usable()
-        self.kept.check_writes()
+        self.require_usable()
+        self.session_state.require_writable()
 
         async def write() -> None:
-            for piece in pieces:
-                await self._ask(Request(write_blob=piece))
+            for chunk in chunks:
+                await self._request(Request(write_blob=chunk))
 
         alone = self._transaction is None and self.autocommit
-        await self.guarded(self._in_own_transaction(write) if alone else write())
+        await self.abort_if_interrupted(self._in_own_transaction(write) if alone else write())
 
     async def restore(self, path: str, progress: Callable[[int], Any]) -> None:
         """Replace the database with the file at ``path``, which must not change meanwhile."""
-        self.check_usable()
-        self.kept.check_writes()
-        self._keys.renew()  # so that no upload is wasted on a client that servers have evicted
+        self.require_usable()
+        self.session_state.require_writable()
+        self._keys.renew_client_id()  # so that no upload is wasted on a client that servers have evicted
         key, database = await self._new_key(), self.settings.database
-        self._reads = Reads()
-        with self._keys.in_flight(key):
-            self._keys.saw(await upload(self.servers, database, path, key, progress))
+        self._reads = ReadSet()
+        with self._keys.track_in_flight(key):
+            self._keys.observe_version(
+                await upload_database(self.servers, database, path, key, progress)
+            )
 
     async def _in_own_transaction(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation in a transaction that ends with it, whatever the outcome."""
         try:
             await self.begin()
-            result = await self.guarded(operation())
+            result = await self.abort_if_interrupted(operation())
             await self.commit()
         except BaseException:
             await self.rollback()
@@ -294,34 +318,34 @@ class Session:
         """Begin a transaction on the leader."""
         if self._transaction is not None:
             text = "cannot start a transaction within a transaction"
-            raise OperationalError(text, ERROR, "SQLITE_ERROR")
-        await self.guarded(self._begin())
+            raise OperationalError(text, SQLITE_ERROR, "SQLITE_ERROR")
+        await self.abort_if_interrupted(self._begin())
 
     async def _begin(self, first: Request | None = None) -> None:
         """Begin a transaction, and send its first request with Begin."""
         self._savepoints = None
         begin = Request.Begin(
             database=self.settings.database,
-            connection=self.kept.state,
-            reads=self._reads.messages(),
+            connection=self.session_state.state,
+            reads=self._reads.to_messages(),
             packs_rows=True,
-            implicit=first is not None and self.isolation_level not in READS_BELONG,
+            implicit=first is not None and self.isolation_level not in LEVELS_THAT_ISOLATE_READS,
         )
-        transaction = await self._under_new_key(lambda key: self._start(begin, key, first))
-        self._rests_on, self._reads = self._reads, Reads()
+        transaction = await self._with_new_key(lambda key: self._start(begin, key, first))
+        self._transaction_reads, self._reads = self._reads, ReadSet()
         # Set first, so that the caller must roll back if it is lost.
         self._transaction = transaction
-        await self._see_what_it_rests_on(transaction)
+        await self._validate_reads(transaction)
 
     async def _start(
         self, begin: Request.Begin, key: str, first: Request | None = None
-    ) -> Transaction:
+    ) -> ClientTransaction:
         begin.idempotency_key = key
         try:
-            return await Transaction.start(self.servers, begin, first)
+            return await ClientTransaction.start(self.servers, begin, first)
         except OperationalError as error:
             if str(error).startswith(TIMED_OUT):  # the leader did not get the write lock in time
-                raise locked(TIMED_OUT) from None
+                raise locked_error(TIMED_OUT) from None
             raise
 
     async def _fence_abandoned_write(self) -> None:
@@ -330,26 +354,26 @@ class Session:
         A stalled server may still hold its request. Committing an empty transaction under the same
         idempotency key makes the leader refuse that request.
         """
-        if not self._keys.abandoned:
+        if not self._keys.abandoned_key:
             return
         begin = Request.Begin(database=self.settings.database)
         try:
-            fence = await self._start(begin, self._keys.abandoned)
-            self.kept.committed(fence.version, await fence.commit_as_fence())
+            fence = await self._start(begin, self._keys.abandoned_key)
+            self.session_state.record_commit(fence.version, await fence.commit_as_fence())
         except Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
-            if not (isinstance(error, ProgrammingError) or TOO_OLD in str(error)):
-                raise fence_failed(error) from error
-        self._keys.abandoned = ""
-        self._keys.renew()  # the age of the key may have been the cause
+            if not (isinstance(error, ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)):
+                raise fence_failed_error(error) from error
+        self._keys.abandoned_key = ""
+        self._keys.renew_client_id()  # the age of the key may have been the cause
 
-    async def _see_what_it_rests_on(self, begun: Transaction) -> None:
+    async def _validate_reads(self, begun: ClientTransaction) -> None:
         """Raise TransactionLost if data that was read before the transaction has changed since."""
-        self._keys.saw(begun.version)
-        if not (begun.reads_hold or self._rests_on.hold_at(begun.version)):
-            begun.lost, begun.repeatable = True, False
+        self._keys.observe_version(begun.version)
+        if not (begun.are_reads_current or self._transaction_reads.is_current_at(begun.version)):
+            begun.is_lost, begun.is_replayable = True, False
             await begun.rollback()  # last, because the caller may be cancelled here
-            raise changed_meanwhile()
+            raise read_conflict_error()
 
     async def commit(self) -> None:
         """Commit the transaction if there is one.
@@ -362,48 +386,48 @@ class Session:
         self._check_open()
         if self._transaction is None and self._commit_failure is not None:
             raise copy(self._commit_failure)
-        self._reads = Reads()
+        self._reads = ReadSet()
         if self._transaction is not None:
             self.trace("COMMIT")
-            await self.guarded(self._commit(self._transaction))
+            await self.abort_if_interrupted(self._commit(self._transaction))
 
-    async def _commit(self, transaction: Transaction) -> None:
+    async def _commit(self, transaction: ClientTransaction) -> None:
         try:
-            if transaction.lost:
+            if transaction.is_lost:
                 raise TransactionLost("the transaction was lost before; nothing was committed")
-            for left in reversed(range(REPEATS_MAX)):
+            for left in reversed(range(MAX_REPLAYS)):
                 try:
                     version = await transaction.commit()
                     break
                 except TransactionLost:
-                    if not (left and transaction.repeatable):
+                    if not (left and transaction.is_replayable):
                         raise
-                    transaction = await self._anew(transaction)
+                    transaction = await self._replay(transaction)
         except IntegrityError:
             # SQLite leaves the transaction open when a deferred foreign key fails; servers end it.
-            if transaction.repeatable:
+            if transaction.is_replayable:
                 with suppress(TransactionLost):  # it stays lost, and the caller must roll back
-                    await self._anew(transaction)
+                    await self._replay(transaction)
             raise
         except Error as error:
-            transaction.end()
-            self._keys.renew()  # a leader of an earlier release refuses a stale key only here
+            transaction.close()
+            self._keys.renew_client_id()  # a leader of an earlier release refuses a stale key only here
             self._transaction, self._commit_failure = None, copy(error)  # without its traceback
             raise
         self._transaction = None
-        self.kept.committed(transaction.version, version)
+        self.session_state.record_commit(transaction.version, version)
 
-    async def _anew(self, lost: Transaction) -> Transaction:
+    async def _replay(self, lost: ClientTransaction) -> ClientTransaction:
         """Replay a lost transaction and return its replacement.
 
         Raises TransactionLost if the replay fails or returns different results.
         """
-        for _ in range(REPEATS_MAX):
-            again = await lost.anew(self._under_new_key)
-            if again is not None:
-                self._transaction = again
-                await self._see_what_it_rests_on(again)
-                return again
+        for _ in range(MAX_REPLAYS):
+            replayed = await lost.replay(self._with_new_key)
+            if replayed is not None:
+                self._transaction = replayed
+                await self._validate_reads(replayed)
+                return replayed
         raise TransactionLost("the transaction was lost again and again; run it again")
 
     async def rollback(self) -> None:
@@ -412,56 +436,56 @@ class Session:
         An interrupted commit may already have taken effect.
         """
         self._check_open()
-        self._reads, self._commit_failure = Reads(), None
+        self._reads, self._commit_failure = ReadSet(), None
         transaction, self._transaction = self._transaction, None
         if transaction is not None:
             try:
                 self.trace("ROLLBACK")
                 await transaction.rollback()
             finally:
-                transaction.end()
+                transaction.close()
 
     async def interrupt(self) -> None:
         """Interrupt the running statement, in the client and on the server. Thread-safe."""
         self._check_open()
         self.servers.interrupt()
-        if self._keys.newest:
-            beside = self.servers.beside()
+        if self._keys.latest_key:
+            side_client = self.servers.clone()
             request = sql_pb2.InterruptRequest(
-                database=self.settings.database, idempotency_key=self._keys.newest
+                database=self.settings.database, idempotency_key=self._keys.latest_key
             )
             try:
-                await beside.ask(INTERRUPT, request, Effect.NONE)
+                await side_client.call_unary(INTERRUPT_RPC, request, Idempotency.IDEMPOTENT)
             finally:
-                await beside.close()
+                await side_client.close()
 
     async def close(self) -> None:
         """Close the session, which rolls back its transaction. Further calls do nothing."""
         if not self.closed:
             self.closed = True
             if self._transaction is not None:
-                self._transaction.end()
+                self._transaction.close()
             await self.servers.close()
 
     def abandon(self) -> None:
         """Mark the session as closed and drop its transaction, without waiting for a server."""
         self.closed = True
         if self._transaction is not None:
-            self._transaction.end()
+            self._transaction.close()
 
     async def _run_savepoint(self, statement: sql_pb2.Statement) -> sql_pb2.Result:
         """Run SAVEPOINT, RELEASE or ROLLBACK TO, which may begin or end the transaction."""
-        control = statements.control(statement.sql)
+        control = statements.require_transaction_control(statement.sql)
         begins = self._transaction is None
         if begins and control.verb != "SAVEPOINT":
             text = f"no such savepoint: {control.savepoint}"
-            raise OperationalError(text, ERROR, "SQLITE_ERROR")
-        if control.verb == "RELEASE" and self._is_outermost(control.key):
+            raise OperationalError(text, SQLITE_ERROR, "SQLITE_ERROR")
+        if control.verb == "RELEASE" and self._is_outermost(control.savepoint_key):
             await self.commit()  # if it fails, the transaction and its savepoint stay open
             return sql_pb2.Result()
         if begins:
             await self.begin()
-            if self.release_commits or self.autocommit:
+            if self.commits_on_release or self.autocommit:
                 self._savepoints = []
         try:
             result = await self._run(control.verb, [statement])
@@ -470,57 +494,59 @@ class Session:
                 await self.rollback()
             raise
         if self._savepoints is not None:
-            control.apply_to(self._savepoints)
+            control.update_savepoints(self._savepoints)
         return result
 
-    async def _run(self, verb: str, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
+    async def _run(self, verb: str, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
         """Run one statement, with its parameter sets in chunks, and update the change counters."""
-        begins = self._transaction is None and self._begins(verb, pieces[0].sql)
+        begins = self._transaction is None and self._should_begin(verb, chunks[0].sql)
         if begins:
             self.trace("BEGIN")
-        self.trace(pieces[0].sql)
+        self.trace(chunks[0].sql)
         try:
             if self._transaction is not None or begins:
-                result = await self._in_transaction(pieces)
+                result = await self._in_transaction(chunks)
             else:
-                result = await self._alone(pieces)
+                result = await self._run_autocommit(chunks)
         except IntegrityError:
-            self.kept.refused(verb)
+            self.session_state.record_constraint_failure(verb)
             raise
-        self.kept.ran(verb, result)
+        self.session_state.record_result(verb, result)
         return result
 
-    async def _alone(self, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
+    async def _run_autocommit(self, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
         """Run one statement as its own transaction, in a single request if its result fits."""
-        if len(pieces) == 1:
+        if len(chunks) == 1:
             try:
-                (result,) = await self._at_once(pieces)
+                (result,) = await self._commit_in_one_request(chunks)
             except DataError as error:
-                if error.sqlite_errorcode != TOO_LARGE:
+                if error.sqlite_errorcode != SQLITE_TOOBIG:
                     raise
             else:
                 return result
-        return await self._in_own_transaction(lambda: self._in_transaction(pieces))
+        return await self._in_own_transaction(lambda: self._in_transaction(chunks))
 
     def _is_outermost(self, name: str) -> bool:
         """Return whether the newest savepoint with this name began the open transaction."""
         names = (self._savepoints or []) if self._transaction is not None else []
         return names[:1] == [name] and name not in names[1:]
 
-    def _begins(self, verb: str, sql: str) -> bool:
+    def _should_begin(self, verb: str, sql: str) -> bool:
         """Return whether a statement implicitly begins a transaction. In sqlite3, only DML does."""
-        if self.autocommit or verb in CHANGES:
+        if self.autocommit or verb in DML_VERBS:
             return not self.autocommit
         if self.isolation_level == "IMMEDIATE":
-            return self.ddl_begins or statements.reads(sql)
+            return self.ddl_begins_transaction or statements.is_read_only(sql)
         return self.isolation_level == "SERIALIZABLE"
 
-    async def _in_transaction(self, pieces: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
+    async def _in_transaction(self, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
         total = sql_pb2.Result()
         try:
-            for piece in pieces:
-                result = await self._ask(Request(execute=piece, connection=self.kept.news()))
-                if len(pieces) == 1:
+            for chunk in chunks:
+                result = await self._request(
+                    Request(execute=chunk, connection=self.session_state.take_changed_state())
+                )
+                if len(chunks) == 1:
                     return result
                 if not total.columns:
                     total.columns.extend(result.columns)
@@ -529,13 +555,13 @@ class Session:
                 total.rows_affected += result.rows_affected
                 total.total_changes += result.total_changes
                 total.last_insert_rowid = result.last_insert_rowid
-                total.changes = changed_last(result)
+                total.changes = last_change_count(result)
         except Error:
             self._forget_ended()
             raise
         return total
 
-    async def _ask(self, request: Request) -> sql_pb2.Result:
+    async def _request(self, request: Request) -> sql_pb2.Result:
         """Send a request in the transaction, which begins if necessary, and return its result.
 
         If the transaction is lost meanwhile, it is replayed, including this request.
@@ -544,24 +570,26 @@ class Session:
             await self._begin(request)
         else:
             await self._transaction.send(request)
-        for left in reversed(range(REPEATS_MAX)):
+        for left in reversed(range(MAX_REPLAYS)):
             transaction = self._transaction
             assert transaction is not None, "it is open"
             try:
                 return await transaction.result()
             except TransactionLost:
-                if not (left and transaction.repeatable):
+                if not (left and transaction.is_replayable):
                     raise
-                await self._anew(transaction)
+                await self._replay(transaction)
         raise AssertionError("the last attempt returns or raises")
 
     def _forget_ended(self) -> None:
         """Forget a transaction that a statement has rolled back, as INSERT OR ROLLBACK can."""
         transaction = self._transaction
-        if transaction is not None and not transaction.open and not transaction.lost:
+        if transaction is not None and not transaction.is_open and not transaction.is_lost:
             self._transaction = None
 
-    async def _at_once(self, parts: Sequence[sql_pb2.Statement]) -> Sequence[sql_pb2.Result]:
+    async def _commit_in_one_request(
+        self, parts: Sequence[sql_pb2.Statement]
+    ) -> Sequence[sql_pb2.Result]:
         """Run statements as one transaction in one request."""
 
         async def write(key: str) -> Any:
@@ -569,142 +597,146 @@ class Session:
                 database=self.settings.database,
                 statements=parts,
                 idempotency_key=key,
-                connection=self.kept.state,
+                connection=self.session_state.state,
             )
-            with self._keys.in_flight(key):
-                return await self.servers.ask(
-                    EXECUTE, request, Effect.KEYED, lambda answer: str(answer.error.message)
+            with self._keys.track_in_flight(key):
+                return await self.servers.call_unary(
+                    EXECUTE_RPC, request, Idempotency.KEYED, lambda reply: str(reply.error.message)
                 )
 
-        response = await self._under_new_key(write)
+        response = await self._with_new_key(write)
         if response.HasField("error"):
-            raise from_statement(response.error)
-        self._keys.saw(response.version)
+            raise from_statement_error(response.error)
+        self._keys.observe_version(response.version)
         if response.HasField("previous_version"):
-            self.kept.committed(response.previous_version, response.version)
+            self.session_state.record_commit(response.previous_version, response.version)
         return response.results  # type: ignore[no-any-return]
 
-    async def _query(self, statement: sql_pb2.Statement, wanted: Consistency) -> Rows:
+    async def _query(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
         request = sql_pb2.QueryRequest(
             database=self.settings.database,
             statement=statement,
-            consistency=wanted.level,
-            max_staleness_ms=wanted.max_staleness_ms,
-            connection=self.kept.asked_by(statement.sql),
+            consistency=level.level,
+            max_staleness_ms=level.max_staleness_ms,
+            connection=self.session_state.state_for_query(statement.sql),
             packs_rows=True,
         )
-        if (answer := await self._short_answer(request)) is not None:
-            self._saw(answer, wanted)
+        if (reply := await self._try_unary_query(request)) is not None:
+            self._record_response(reply, level)
             sql = statement.sql
-            if len(sql) <= sqltext.KNOWN_CHARACTERS_MAX and not asks_connection(sql):
-                if len(self._repeated) == REPEATED_MAX:
-                    del self._repeated[next(iter(self._repeated))]
-                self._repeated[sql] = Repeated(request)
-            return Rows(answer.columns, from_rows(answer))
+            if len(sql) <= sqltext.MAX_CACHED_SQL_CHARS and not depends_on_connection_state(sql):
+                if len(self._query_cache) == MAX_CACHED_QUERIES:
+                    del self._query_cache[next(iter(self._query_cache))]
+                self._query_cache[sql] = CachedQuery(request)
+            return ResultSet(reply.columns, decode_rows(reply))
 
-        async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
+        async def attempt(
+            transport: Transport, metadata: CallMetadata, left_s: float
+        ) -> tuple[CallStream, Any]:
             del left_s  # the caller may fetch rows for as long as it likes
-            stream = await wire.listen(QUERY, request, metadata)
+            stream = await transport.open_server_stream(QUERY_RPC, request, metadata)
             response = await stream.receive()
             if response is None:
                 raise CallFailed("INTERNAL", "the server has answered nothing")
             return stream, response
 
-        stream, response = await self.servers.reach(once, Effect.NONE)
-        self._saw(response, wanted)
-        return Rows(response.columns, from_rows(response), stream=stream)
+        stream, response = await self.servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
+        self._record_response(response, level)
+        return ResultSet(response.columns, decode_rows(response), stream=stream)
 
-    async def _repeat(
-        self, repeated: Repeated, sql: str, values: Values, wanted: Consistency
-    ) -> Rows:
+    async def _run_cached_query(
+        self, cached: CachedQuery, sql: str, values: ParameterValues, level: Consistency
+    ) -> ResultSet:
         """Run a cached query on the fast path, and fall back to the general path if that fails."""
-        names = () if type(values) in SEQUENCES else statements.parameter_names(sql)
-        request = repeated.asked(values, names, wanted, self.kept.counts)
+        names = () if type(values) in SEQUENCE_TYPES else statements.parameter_names(sql)
+        request = cached.encode_request(values, names, level, self.session_state.counters)
         self.trace(sql)
-        data = await self.servers.again(READ, request)
+        data = await self.servers.repeat_read(READ_RPC, request)
         if data is not None:
-            answer = sql_pb2.QueryResponse.FromString(data)
-            if not answer.unfinished:
-                self._saw(answer, wanted)
-                return repeated.rows(data, answer)
-        self._repeated.pop(sql, None)
-        return await self._query(sql_pb2.QueryRequest.FromString(request).statement, wanted)
+            reply = sql_pb2.QueryResponse.FromString(data)
+            if not reply.unfinished:
+                self._record_response(reply, level)
+                return cached.decode_rows(data, reply)
+        self._query_cache.pop(sql, None)
+        return await self._query(sql_pb2.QueryRequest.FromString(request).statement, level)
 
-    async def _short_answer(self, request: sql_pb2.QueryRequest) -> Any:
+    async def _try_unary_query(self, request: sql_pb2.QueryRequest) -> Any:
         """Return the response if the result fits into one message, or None if it needs a stream."""
-        known = hash(request.statement.sql)
-        if known in self._streamed:
+        sql_hash = hash(request.statement.sql)
+        if sql_hash in self._streamed:
             return None
         try:
-            answer = await self.servers.ask(READ, request, Effect.NONE)
+            reply = await self.servers.call_unary(READ_RPC, request, Idempotency.IDEMPOTENT)
         except NotSupportedError:  # an older server
-            answer = None
-        if answer is not None and not answer.unfinished:
-            return answer
-        if len(self._streamed) == STREAMED_MAX:
+            reply = None
+        if reply is not None and not reply.unfinished:
+            return reply
+        if len(self._streamed) == MAX_KNOWN_STREAMED_QUERIES:
             self._streamed.clear()
-        self._streamed.add(known)
+        self._streamed.add(sql_hash)
         return None
 
-    def _saw(self, response: sql_pb2.QueryResponse, wanted: Consistency) -> None:
+    def _record_response(self, response: sql_pb2.QueryResponse, level: Consistency) -> None:
         """Record the version and the tables that a query has read. Raises the query's error."""
         refused = response.HasField("error")
-        if wanted.level == sql_pb2.LINEARIZABLE:
+        if level.level == sql_pb2.LINEARIZABLE:
             if not refused:
-                self._keys.saw(response.version)
+                self._keys.observe_version(response.version)
             counts = not self.autocommit and self.isolation_level == "SERIALIZABLE"
             if counts:  # even "no such table" is a read
                 self._reads.add(response)
         if refused:
-            raise from_statement(response.error)
+            raise from_statement_error(response.error)
 
-    async def _own_query(self, statement: sql_pb2.Statement, wanted: Consistency) -> Rows:
+    async def _internal_query(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
         """Run a query that the program's next transaction does not depend on."""
-        before, self._reads = self._reads, Reads()
+        before, self._reads = self._reads, ReadSet()
         try:
-            return await self._query(statement, wanted)
+            return await self._query(statement, level)
         finally:
             self._reads = before
 
-    async def _contact(self, wanted: Consistency) -> None:
+    async def _probe_database(self, level: Consistency) -> None:
         """Check that the database responds and, if the read is linearizable, record its version."""
         try:
-            (await self._own_query(NOTHING, wanted)).close()
+            (await self._internal_query(PROBE_STATEMENT, level)).close()
         except OperationalError as error:
-            if not is_denied(error):
+            if not is_permission_denied(error):
                 raise
             # Older servers refuse every query of a write-only user, but accept an empty write.
             empty = sql_pb2.ExecuteRequest(database=self.settings.database)
-            self._keys.saw((await self.servers.ask(EXECUTE, empty, Effect.NONE)).version)
+            self._keys.observe_version(
+                (await self.servers.call_unary(EXECUTE_RPC, empty, Idempotency.IDEMPOTENT)).version
+            )
 
     async def _new_key(self) -> str:
         """Return the key for the next write, which an abandoned write can no longer overtake."""
         await self._fence_abandoned_write()
         if self._keys.needs_version:
-            await self._contact(Consistency())
-        return self._keys.make()
+            await self._probe_database(Consistency())
+        return self._keys.next_key()
 
-    async def _under_new_key(self, write: Callable[[str], Awaitable[T]]) -> T:
+    async def _with_new_key(self, write: Callable[[str], Awaitable[T]]) -> T:
         """Run ``write`` with a new key, and once more if servers have evicted this client."""
         try:
             return await write(await self._new_key())
         except OperationalError as error:
-            if not is_stale(error):
+            if not is_stale_key_error(error):
                 raise
-        self._keys.renew()
+        self._keys.renew_client_id()
         return await write(await self._new_key())
 
     def _check_open(self) -> None:
         if self.closed:
-            raise ProgrammingError(CLOSED)
+            raise ProgrammingError(CLOSED_MESSAGE)
 
-    def check_usable(self) -> None:
+    def require_usable(self) -> None:
         """Raise if the session is closed, or its transaction is lost or awaits a commit retry."""
         self._check_open()
         self._commit_failure = None
         if self._transaction is None:
             return
-        if self._transaction.lost:
+        if self._transaction.is_lost:
             raise TransactionLost("the transaction was lost before; roll back and run it again")
         if self._transaction.commit_sent:
             raise OutcomeUnknown(
@@ -713,15 +745,15 @@ class Session:
             )
 
 
-CONTROL = {
-    "BEGIN": Session.begin,
-    "COMMIT": Session.commit,
-    "END": Session.commit,
-    "ROLLBACK": Session.rollback,
+CONTROL_HANDLERS = {
+    "BEGIN": DriverSession.begin,
+    "COMMIT": DriverSession.commit,
+    "END": DriverSession.commit,
+    "ROLLBACK": DriverSession.rollback,
 }
 
 
-def _untold(_statement: str) -> None:
+def _no_trace(_statement: str) -> None:
     """The default trace callback, which does nothing."""
 
 
@@ -732,45 +764,51 @@ def _statement(sql: str) -> sql_pb2.Statement:
         raise DataError("a statement with half a surrogate pair has no UTF-8") from None
 
 
-def _pieces(sql: str, runs: Iterable[Values]) -> Iterator[sql_pb2.Statement]:
+def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql_pb2.Statement]:
     """Yield copies of the statement, each with as many parameter sets as fit into a request."""
-    piece, size_bytes, names = _statement(sql), 0, statements.parameter_names(sql)
+    chunk, size_bytes, names = _statement(sql), 0, statements.parameter_names(sql)
     for run in runs:
-        parameters = piece.parameters.add()
-        put_parameters(parameters, run, names)
-        own_bytes = parameters.ByteSize() + FRAMING_BYTES
+        parameters = chunk.parameters.add()
+        encode_parameters_into(parameters, run, names)
+        own_bytes = parameters.ByteSize() + PARAMETER_FRAMING_BYTES
         size_bytes += own_bytes
-        if size_bytes > REQUEST_MAX_BYTES and len(piece.parameters) > 1:
+        if size_bytes > MAX_REQUEST_BYTES and len(chunk.parameters) > 1:
             following = sql_pb2.Statement(sql=sql, parameters=[parameters])
-            del piece.parameters[-1]
-            yield piece
-            piece, size_bytes = following, own_bytes
-    if piece.parameters:
-        yield piece
+            del chunk.parameters[-1]
+            yield chunk
+            chunk, size_bytes = following, own_bytes
+    if chunk.parameters:
+        yield chunk
 
 
 # --- opening sessions; the network code is imported on first use ----------------------------------
-def open_session(settings: Settings, dial: Callable[[str], Wire] | None = None) -> Session:
+def open_session(
+    settings: Settings, dial: Callable[[str], Transport] | None = None
+) -> DriverSession:
     """Return a session whose coroutines never suspend. ``dial`` replaces the default transport.
 
     Raises InterfaceError if a TLS file of the settings cannot be read.
     """
     if dial is not None:
-        return Session(settings, Servers(settings, dial))
-    from dqlite_py.client.calls import CallWire
-    from dqlite_py.client.lines import blocking_dial, tls_context
+        return DriverSession(settings, FailoverClient(settings, dial))
+    from dqlite_py.client.calls import GrpcTransport
+    from dqlite_py.client.lines import blocking_dialer, tls_context
 
-    line, secure = blocking_dial(tls_context(settings)), settings.secure
-    return Session(settings, Servers(settings, lambda at: CallWire(at, line, secure=secure)))
+    line, secure = blocking_dialer(tls_context(settings)), settings.secure
+    return DriverSession(
+        settings, FailoverClient(settings, lambda at: GrpcTransport(at, line, secure=secure))
+    )
 
 
-def open_async_session(settings: Settings) -> Session:
+def open_async_session(settings: Settings) -> DriverSession:
     """Return a session for the running event loop.
 
     Raises InterfaceError if a TLS file of the settings cannot be read.
     """
-    from dqlite_py.client.calls import AsyncCallWire
-    from dqlite_py.client.lines import async_dial
+    from dqlite_py.client.calls import AsyncGrpcTransport
+    from dqlite_py.client.lines import async_dialer
 
-    line, secure = async_dial(settings), settings.secure
-    return Session(settings, Servers(settings, lambda at: AsyncCallWire(at, line, secure=secure)))
+    line, secure = async_dialer(settings), settings.secure
+    return DriverSession(
+        settings, FailoverClient(settings, lambda at: AsyncGrpcTransport(at, line, secure=secure))
+    )

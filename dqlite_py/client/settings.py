@@ -16,15 +16,15 @@ from dqlite_py.records import dataclass
 DEFAULT_PORT = 2379
 ISOLATION_LEVELS = ("DEFERRED", "SERIALIZABLE", "IMMEDIATE")
 # sqlite3's other level names. With them a write begins the transaction, as with DEFERRED.
-SAME_LEVELS = {"": "DEFERRED", "EXCLUSIVE": "DEFERRED"}
+ISOLATION_LEVEL_ALIASES = {"": "DEFERRED", "EXCLUSIVE": "DEFERRED"}
 # Arguments of sqlite3.connect() that are accepted and have no effect.
-NEEDLESS = {"cached_statements", "check_same_thread", "uri"}
+IGNORED_SQLITE3_ARGUMENTS = {"cached_statements", "check_same_thread", "uri"}
 # The lower bound for sqlite3's `timeout`. Programs choose that for lock waits, but here it must
 # also cover a leader election.
-TIMEOUT_MIN_S = 5.0
+MIN_TIMEOUT_S = 5.0
 SCHEME = "dqlite"
 # urlsplit() supports only one host, and newer versions refuse an IPv6 address after another host.
-URL = re.compile(SCHEME + r"://(?P<servers>[^/?]*)(?P<path>[^?]*)(?:\?(?P<query>.*))?")
+URL_PATTERN = re.compile(SCHEME + r"://(?P<servers>[^/?]*)(?P<path>[^?]*)(?:\?(?P<query>.*))?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class Settings:
         refuses.
         """
         url = os.fsdecode(url)
-        parts = URL.fullmatch(url)
+        parts = URL_PATTERN.fullmatch(url)
         if parts is None:
             raise InterfaceError(
                 f"{url!r} does not begin with {SCHEME}://: a database is named by "
@@ -114,61 +114,63 @@ class Settings:
             )
         login, _, hosts = parts["servers"].rpartition("@")
         user, _, password = login.partition(":")
-        given: dict[str, Any] = {
+        values: dict[str, Any] = {
             "database": unquote(parts["path"].strip("/")),
             "user": unquote(user),
             "password": unquote(password),
         }
-        further = []
+        extra_hosts = []
         for name, value in parse_qsl(parts["query"] or "", keep_blank_values=True):
             if name == "host":
-                further.append(value)
+                extra_hosts.append(value)
             else:
-                given[name] = from_text(name, value)
-        addresses = to_addresses(",".join(filter(None, (hosts, *further))))
+                values[name] = parse_url_value(name, value)
+        addresses = parse_addresses(",".join(filter(None, (hosts, *extra_hosts))))
         if addresses:
-            given["addresses"] = addresses
-        return cls().with_changes(**{**given, **more})
+            values["addresses"] = addresses
+        return cls().with_changes(**{**values, **more})
 
     def with_changes(self, **changes: Any) -> Self:
         """Return a copy with some settings replaced. Raises InterfaceError for an unknown name."""
-        changes = _translated(changes)
-        unknown = changes.keys() - KINDS.keys()
+        changes = _from_sqlite3_arguments(changes)
+        unknown = changes.keys() - SETTING_TYPES.keys()
         if unknown:
             raise InterfaceError(
-                f"no such setting: {', '.join(sorted(unknown))}; there are {', '.join(KINDS)}"
+                f"no such setting: {', '.join(sorted(unknown))}; there are {', '.join(SETTING_TYPES)}"
             )
         return replace(self, **changes)
 
 
-def _translated(changes: dict[str, Any]) -> dict[str, Any]:
+def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
     """Translate the arguments of ``sqlite3.connect`` into settings; other items pass through."""
-    changes = {name: value for name, value in changes.items() if name not in NEEDLESS}
+    changes = {
+        name: value for name, value in changes.items() if name not in IGNORED_SQLITE3_ARGUMENTS
+    }
     for name in changes.keys() & {"timeout", "timeout_s"}:
         try:
             changes[name] = float(changes[name])
         except (TypeError, ValueError):
             raise TypeError(f"{name} must be a real number, not {changes[name]!r}") from None
     if "timeout" in changes:
-        changes.setdefault("timeout_s", max(changes.pop("timeout"), TIMEOUT_MIN_S))
+        changes.setdefault("timeout_s", max(changes.pop("timeout"), MIN_TIMEOUT_S))
     if "detect_types" in changes:
         changes["detect_types"] = index(changes["detect_types"])
     level = changes.get("isolation_level")
     if not isinstance(level, str | None):
         raise InterfaceError("isolation_level is a str or None")
     if level is not None:
-        changes["isolation_level"] = SAME_LEVELS.get(level.upper(), level.upper())
+        changes["isolation_level"] = ISOLATION_LEVEL_ALIASES.get(level.upper(), level.upper())
     if "autocommit" in changes:  # -1 leaves the decision to isolation_level, like False
         changes["autocommit"] = changes["autocommit"] is True
     return changes
 
 
-KINDS = {one.name: str(one.type) for one in fields(Settings)}
+SETTING_TYPES = {one.name: str(one.type) for one in fields(Settings)}
 
 
-def from_text(name: str, text: str) -> str | bool | int | float:
+def parse_url_value(name: str, text: str) -> str | bool | int | float:
     """Convert the text of a URL parameter to the type of the setting ``name``."""
-    kind = "float" if name == "timeout" else KINDS.get(name)
+    kind = "float" if name == "timeout" else SETTING_TYPES.get(name)
     if kind in {"bool", "bool | None"}:
         if text.lower() not in {"true", "false", "1", "0", "yes", "no"}:
             raise InterfaceError(f"{name}={text!r} is neither true nor false")
@@ -183,17 +185,17 @@ def from_text(name: str, text: str) -> str | bool | int | float:
     return text
 
 
-def to_addresses(hosts: str) -> tuple[str, ...]:
+def parse_addresses(hosts: str) -> tuple[str, ...]:
     """Split a comma-separated list of hosts into ``host:port`` addresses.
 
     If only the last host has a port, as in ``a,b,c:2379``, that port applies to all hosts.
     """
-    found = [re.fullmatch(r"(\[[^\]]+\]|[^:\[\]]+)(?::(\d+))?", one) for one in _parts(hosts)]
-    if None in found:
+    matches = [re.fullmatch(r"(\[[^\]]+\]|[^:\[\]]+)(?::(\d+))?", one) for one in _parts(hosts)]
+    if None in matches:
         raise InterfaceError(f"{hosts!r} is not HOST[:PORT],...: name servers without http://")
-    pairs = [(one[1], one[2]) for one in found if one is not None]
-    alone = all(port is None for _, port in pairs[:-1])
-    default = pairs[-1][1] if pairs and alone and pairs[-1][1] else str(DEFAULT_PORT)
+    pairs = [(one[1], one[2]) for one in matches if one is not None]
+    only_last_has_port = all(port is None for _, port in pairs[:-1])
+    default = pairs[-1][1] if pairs and only_last_has_port and pairs[-1][1] else str(DEFAULT_PORT)
     return tuple(f"{host}:{port or default}" for host, port in pairs)
 
 
@@ -201,7 +203,7 @@ def _parts(hosts: str) -> list[str]:
     return [one.strip() for one in hosts.split(",") if one.strip()]
 
 
-class ByLevel(int):
+class LegacyTransactionControl(int):
     """The value -1 of ``sqlite3.LEGACY_TRANSACTION_CONTROL``, but falsy and equal to False.
 
     Libraries compare ``autocommit`` with sqlite3's constant, while programs test ``if not
@@ -217,4 +219,4 @@ class ByLevel(int):
         return False
 
 
-BY_LEVEL = ByLevel(-1)
+LEGACY_TRANSACTION_CONTROL = LegacyTransactionControl(-1)

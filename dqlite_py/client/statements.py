@@ -10,13 +10,20 @@ from __future__ import annotations
 import re
 
 from dqlite_py.client.exceptions import OperationalError, ProgrammingError
-from dqlite_py.sqltext import QUOTED_OR_COMMENT, READS, remembered, split, token_texts, verb
-from dqlite_py.transaction_control import Control, control_of
+from dqlite_py.sqltext import (
+    QUOTED_OR_COMMENT,
+    READ_VERBS,
+    cache_by_sql,
+    split_statements,
+    statement_verb,
+    token_texts,
+)
+from dqlite_py.transaction_control import TransactionControl, parse_transaction_control
 
 # The pragmas that change a database. All other pragmas read a value or configure a connection, and
 # the server decides which of those it accepts.
-PRAGMAS_SETTING = {"USER_VERSION", "APPLICATION_ID", "CHANGE_LOG"}
-PRAGMAS_DOING = {"DEFER_FOREIGN_KEYS", "INCREMENTAL_VACUUM", "OPTIMIZE"}
+PRAGMAS_THAT_WRITE_WITH_VALUE = {"USER_VERSION", "APPLICATION_ID", "CHANGE_LOG"}
+PRAGMAS_THAT_ALWAYS_WRITE = {"DEFER_FOREIGN_KEYS", "INCREMENTAL_VACUUM", "OPTIMIZE"}
 
 _NAME_CHARACTER = r"[\w$\x80-\U0010ffff]"
 _UNTIL_PARAMETER = re.compile(
@@ -27,40 +34,42 @@ _UNTIL_PARAMETER = re.compile(
 )
 
 
-@remembered
-def reads(sql: str) -> bool:
+@cache_by_sql
+def is_read_only(sql: str) -> bool:
     """Return whether the statement only reads; False if in doubt."""
-    what = verb(sql)
-    if what != "PRAGMA":
-        return what in READS
+    kind = statement_verb(sql)
+    if kind != "PRAGMA":
+        return kind in READ_VERBS
     words = [word.upper() for word in token_texts(sql) if word != ";"]
     if "." in words:  # PRAGMA schema.name
         del words[1:3]
     name = words[1] if len(words) > 1 else ""
-    return name not in PRAGMAS_DOING and not (name in PRAGMAS_SETTING and len(words) > 2)
+    return name not in PRAGMAS_THAT_ALWAYS_WRITE and not (
+        name in PRAGMAS_THAT_WRITE_WITH_VALUE and len(words) > 2
+    )
 
 
-@remembered
+@cache_by_sql
 def parameter_names(sql: str) -> tuple[str, ...]:
     """Return the names of a statement's named parameters, without their ``:``, ``@`` or ``$``."""
     return tuple(dict.fromkeys(filter(None, _UNTIL_PARAMETER.findall(sql))))
 
 
-def require_single(sql: str) -> str:
+def require_single_statement(sql: str) -> str:
     """Return the only statement in ``sql``. Raises ProgrammingError if there are several."""
-    first, *others = split(sql)
+    first, *others = split_statements(sql)
     if others:
         raise ProgrammingError("You can only execute one statement at a time.")  # sqlite3's text
     return first
 
 
-@remembered
-def control(sql: str) -> Control:
+@cache_by_sql
+def require_transaction_control(sql: str) -> TransactionControl:
     """Parse a transaction control statement, which the driver may carry out without SQLite.
 
     Raises ProgrammingError for several statements, OperationalError for a syntax error.
     """
-    parsed = control_of(require_single(sql))
+    parsed = parse_transaction_control(require_single_statement(sql))
     if parsed is None:
         raise OperationalError(f"syntax error in {sql.strip():.100}", 1, "SQLITE_ERROR")
     return parsed

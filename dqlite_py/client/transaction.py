@@ -12,59 +12,59 @@ from contextlib import suppress
 from typing import Any
 
 from dqlite_py.client.exceptions import (
-    INTERRUPTED,
+    INTERRUPTED_MESSAGE,
     DatabaseError,
     Error,
     IntegrityError,
     OperationalError,
     OutcomeUnknown,
     TransactionLost,
-    from_statement,
-    too_large,
+    from_statement_error,
+    parse_too_large_error,
 )
-from dqlite_py.client.forks import LeftBehind
-from dqlite_py.client.servers import Effect, Servers
-from dqlite_py.client.values import from_rows
-from dqlite_py.client.wire import TRANSACT, CallFailed, Metadata, Stream, Wire
+from dqlite_py.client.forks import CallOwnedByParent
+from dqlite_py.client.servers import FailoverClient, Idempotency
+from dqlite_py.client.values import decode_rows
+from dqlite_py.client.wire import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.pb import sql_pb2
 
 Request = sql_pb2.TransactRequest
 
 # Limits of the history for a replay. A larger transaction is lost when its leader changes.
-KEPT_MAX, KEPT_MAX_BYTES = 1000, 4 << 20
+MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
 BEGIN_SEQUENCE = 1
-MISMATCH = "the server's response belongs to another request"
+SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
 # The response of an older leader to a batch. It leaves the transaction open.
-UNKNOWN_REQUEST = "a transaction begins once, and a request says what it wants"
+UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
 # A function that calls its argument with a new idempotency key.
-UnderNewKey = Callable[[Callable[[str], Awaitable["Transaction"]]], Awaitable["Transaction"]]
+WithNewKey = Callable[[Callable[[str], Awaitable["Transaction"]]], Awaitable["Transaction"]]
 
 
-class Reads:
+class ReadSet:
     """The tables that were read before a transaction began, each with the version that was read."""
 
     def __init__(self) -> None:
         self._versions: dict[str, int] = {}  # by table; the empty name stands for all tables
 
-    def add(self, answer: sql_pb2.QueryResponse) -> None:
+    def add(self, response: sql_pb2.QueryResponse) -> None:
         """Record the tables that a query has read. Older servers name none, which counts as all."""
-        names = answer.tables.names if answer.HasField("tables") else ("",)
+        names = response.tables.names if response.HasField("tables") else ("",)
         for name in names:
-            self._versions.setdefault(name, answer.version)
+            self._versions.setdefault(name, response.version)
 
-    def messages(self) -> list[sql_pb2.Read]:
+    def to_messages(self) -> list[sql_pb2.Read]:
         """Encode the reads for the leader, which knows when each table was last written."""
         return [
             sql_pb2.Read(version=version, tables=[name] if name else ())
             for name, version in self._versions.items()
         ]
 
-    def hold_at(self, version: int) -> bool:
+    def is_current_at(self, version: int) -> bool:
         """Return whether all reads saw ``version``, so that nothing can have been written since."""
         return all(version == read for read in self._versions.values())
 
 
-class Transaction:
+class ClientTransaction:
     """One Transact call to a server, with at most one request in flight.
 
     ``is_open`` means that it accepts further requests. ``is_lost`` means that it ended unexpectedly
@@ -74,14 +74,14 @@ class Transaction:
     """
 
     def __init__(
-        self, servers: Servers, begin: Request.Begin, stream: Stream, version: int
+        self, servers: FailoverClient, begin: Request.Begin, stream: CallStream, version: int
     ) -> None:
         """``version`` is the database's version in the response to ``begin``."""
         self.version = version
-        self.reads_hold = False  # as reported by the leader
-        self.open = True
-        self.lost = False
-        self.repeatable = True
+        self.are_reads_current = False  # as reported by the leader
+        self.is_open = True
+        self.is_lost = False
+        self.is_replayable = True
         self.commit_sent = False
         self.begin = begin
         self.results: Sequence[sql_pb2.Result] = ()  # of the latest request's successful statements
@@ -91,74 +91,76 @@ class Transaction:
         self._stream = stream
         self._sequence = BEGIN_SEQUENCE  # of the latest request
         self._pending: Request | None = None  # the statement that has no response yet
-        self._answered: list[tuple[Request, Any]] = []
-        self._kept_bytes = 0
-        self._turn: Transaction | None = None  # an open transaction to replay in
+        self._history: list[tuple[Request, Any]] = []
+        self._history_bytes = 0
+        self._replay_target: ClientTransaction | None = None  # an open transaction to replay in
 
     @classmethod
     async def start(
-        cls, servers: Servers, asked: Request.Begin, first: Request | None = None
-    ) -> Transaction:
+        cls, servers: FailoverClient, begin: Request.Begin, first: Request | None = None
+    ) -> ClientTransaction:
         """Begin a transaction through the first server that accepts it.
 
         The request ``first`` is sent together with Begin to save a round trip; ``result`` returns
         its result.
         """
-        requests = [Request(begin=asked, sequence=BEGIN_SEQUENCE)]
+        requests = [Request(begin=begin, sequence=BEGIN_SEQUENCE)]
         if first is not None:
             first.sequence = BEGIN_SEQUENCE + 1
             requests.append(first)
         stream, response = await _open(servers, requests)
-        begun = cls(servers, asked, stream, response.version)
-        begun.open, begun.reads_hold = response.open, response.reads_hold
+        begun = cls(servers, begin, stream, response.version)
+        begun.is_open, begun.are_reads_current = response.open, response.reads_hold
         begun._sequence, begun._pending = requests[-1].sequence, first
         return begun
 
-    async def anew(self, under_new_key: UnderNewKey) -> Transaction | None:
+    async def replay(self, with_new_key: WithNewKey) -> ClientTransaction | None:
         """Replay this lost transaction in a new one, and return the new one.
 
         The new transaction gets a new key, unless a commit lookup has already begun it. The pending
         request is sent again too. Returns None if the new transaction is also lost. Raises
         TransactionLost if a response differs or no server can be reached.
         """
-        again, self._turn = self._turn, None
-        if again is None:
+        replayed, self._replay_target = self._replay_target, None
+        if replayed is None:
             try:
-                again = await under_new_key(
-                    lambda key: self.start(self._servers, self._begin_anew(key))
+                replayed = await with_new_key(
+                    lambda key: self.start(self._servers, self._replay_begin(key))
                 )
             except OperationalError as error:
                 raise TransactionLost(f"the transaction was lost, run it again: {error}") from error
         try:
-            return again if await self._replay_in(again) else None
+            return replayed if await self._replay_in(replayed) else None
         except BaseException:
-            again.end()  # it holds the database's write lock
+            replayed.close()  # it holds the database's write lock
             raise
 
-    async def _replay_in(self, again: Transaction) -> bool:
-        for request, answer in self._answered:
-            await again.send(request)
+    async def _replay_in(self, replayed: ClientTransaction) -> bool:
+        for request, response in self._history:
+            await replayed.send(request)
             try:
-                alike = _are_alike(await again.answer(), answer)
+                is_same = _are_equivalent(await replayed.receive_response(), response)
             except TransactionLost:
-                if not again.repeatable:
+                if not replayed.is_replayable:
                     raise
                 return False
-            if not alike:
-                await again.rollback()
+            if not is_same:
+                await replayed.rollback()
                 raise TransactionLost("the transaction was lost; run anew it does something else")
         if self._pending is not None:
-            await again.send(self._pending)
+            await replayed.send(self._pending)
         return True
 
-    def _begin_anew(self, key: str) -> Request.Begin:
+    def _replay_begin(self, key: str) -> Request.Begin:
         begin = Request.Begin()
         begin.CopyFrom(self.begin)  # includes the original connection state
         begin.idempotency_key = key
         begin.anew = True  # asks the leader for priority over new transactions
         return begin
 
-    def batch_of(self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection) -> Request:
+    def batch_request(
+        self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection
+    ) -> Request:
         """Return a request for the statements, or for the first if the leader takes no batches."""
         if self._sends_batches:
             return Request(batch=Request.Batch(statements=parts), connection=state)
@@ -193,45 +195,49 @@ class Transaction:
         Raises TransactionLost or the statement's own error. After the latter, ``is_open`` shows
         whether the transaction continues.
         """
-        response = await self.answer()
-        if response.error.message == UNKNOWN_REQUEST and self._sends_batches and self.open:
+        response = await self.receive_response()
+        if (
+            response.error.message == UNKNOWN_REQUEST_MESSAGE
+            and self._sends_batches
+            and self.is_open
+        ):
             self._sends_batches = False
         elif response.HasField("error"):
-            error = from_statement(response.error)
+            error = from_statement_error(response.error)
             # A program expects ON CONFLICT ROLLBACK, or its own interrupt of a write, to end the
             # transaction. That does not count as a loss.
-            foreseen = isinstance(error, IntegrityError) or str(error) == INTERRUPTED
+            foreseen = isinstance(error, IntegrityError) or str(error) == INTERRUPTED_MESSAGE
             # As in sqlite3, a statement that does not compile begins no implicit transaction.
             foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE + 1
-            self.lost = not (self.open or foreseen)
+            self.is_lost = not (self.is_open or foreseen)
             try:
                 raise error
             finally:
                 del error  # break the cycle between the error and this frame
         return response.result  # type: ignore[no-any-return]
 
-    async def answer(self) -> Any:
+    async def receive_response(self) -> Any:
         """Return the next response, and record it with its request for a replay.
 
         Raises TransactionLost.
         """
         response = await self._receive()
-        self.open = response.open
-        if response.HasField("error") and not self.open:
-            error = from_statement(response.error)
+        self.is_open = response.open
+        if response.HasField("error") and not self.is_open:
+            error = from_statement_error(response.error)
             if isinstance(error, TransactionLost):
-                self.lost = True
+                self.is_lost = True
                 raise error
         request, self._pending = self._pending, None
         assert request is not None, "a response follows a request"
         is_single = not (request.HasField("batch") or response.HasField("error"))
         self.results = (response.result,) if is_single else response.results
-        if self.repeatable:
-            self._answered.extend(_exchanges(request, response))
-            self._kept_bytes += request.ByteSize() + response.ByteSize()
-            if self._kept_bytes > KEPT_MAX_BYTES or len(self._answered) > KEPT_MAX:
-                self.repeatable = False
-                self._answered.clear()
+        if self.is_replayable:
+            self._history.extend(_replay_steps(request, response))
+            self._history_bytes += request.ByteSize() + response.ByteSize()
+            if self._history_bytes > MAX_REPLAY_BYTES or len(self._history) > MAX_REPLAY_REQUESTS:
+                self.is_replayable = False
+                self._history.clear()
         return response
 
     async def commit(self) -> int:
@@ -243,25 +249,27 @@ class Transaction:
         foreign key violation.
         """
         if self.commit_sent:
-            return await self._look_up()
+            return await self._look_up_outcome()
         self._require_idle()
         self.commit_sent = True
         try:
             await self._send(Request(commit=Request.Commit()))
             response = await self._stream.receive()
-        except LeftBehind as failure:
-            raise self._was_lost(failure) from None
+        except CallOwnedByParent as failure:
+            raise self._mark_lost(failure) from None
         except CallFailed as failure:
             response, self._commit_status = None, failure.code
         finally:
-            self.end()
+            self.close()
         if response is None:
-            return await self._look_up()
+            return await self._look_up_outcome()
         if response.open or not _matches(response, self._sequence):
-            raise OutcomeUnknown(f"it is not known whether this was committed: {MISMATCH}")
+            raise OutcomeUnknown(
+                f"it is not known whether this was committed: {SEQUENCE_MISMATCH_MESSAGE}"
+            )
         if response.HasField("error"):
-            self.commit_sent, self.lost = False, True
-            raise from_statement(response.error)
+            self.commit_sent, self.is_lost = False, True
+            raise from_statement_error(response.error)
         return response.version  # type: ignore[no-any-return]
 
     async def commit_as_fence(self) -> int:
@@ -271,24 +279,24 @@ class Transaction:
         internal error. It refuses the fenced request in the same way, so that counts as success.
         """
         try:
-            return await self.commit() if self.open else self.version
+            return await self.commit() if self.is_open else self.version
         except TransactionLost:
             if self._commit_status != "INTERNAL":
                 raise
             return self.version
         finally:
-            self.end()
+            self.close()
 
     async def rollback(self) -> None:
         """Roll back the transaction, and wait until the leader has released the write lock."""
         try:
-            if self.open:
+            if self.is_open:
                 await self._send(Request(rollback=Request.Rollback()))
                 await self._stream.receive()
         except CallFailed:
             return  # the server rolls back when the stream breaks
         finally:
-            self.end()
+            self.close()
 
     def abort(self) -> None:
         """Cancel the call without waiting.
@@ -296,60 +304,62 @@ class Transaction:
         Unless the commit was sent, the transaction is lost for good.
         """
         if not self.commit_sent:
-            self.lost, self.repeatable = True, False
-        self.end()
+            self.is_lost, self.is_replayable = True, False
+        self.close()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Cancel the call. The server rolls back whatever has not been committed."""
-        self.open = False
+        self.is_open = False
         self._stream.cancel()
-        if self._turn is not None:
-            self._turn.end()
+        if self._replay_target is not None:
+            self._replay_target.close()
 
-    async def _look_up(self) -> int:
+    async def _look_up_outcome(self) -> int:
         """Find out whether a commit without a response took effect, and return its version if so.
 
         Otherwise raise TransactionLost. The lookup has then begun a new transaction, which is saved
         for ``replay`` so that no other writer gets in between.
         """
-        begin = self._begin_anew(self.begin.idempotency_key)
+        begin = self._replay_begin(self.begin.idempotency_key)
         try:
-            lookup = await Transaction.start(self._servers, begin)
+            lookup = await ClientTransaction.start(self._servers, begin)
         except Error as error:
             raise OutcomeUnknown(f"it is not known whether this was committed: {error}") from error
-        if not lookup.open:
-            lookup.end()
+        if not lookup.is_open:
+            lookup.close()
             return lookup.version
-        self.commit_sent, self.lost = False, True
-        if self.repeatable:
-            self._turn = lookup
+        self.commit_sent, self.is_lost = False, True
+        if self.is_replayable:
+            self._replay_target = lookup
         else:
-            lookup.end()
+            lookup.close()
         raise TransactionLost("the transaction was lost while it was committed; run it again")
 
     async def _receive(self) -> Any:
         try:
             response = await self._stream.receive()
         except CallFailed as failure:
-            raise self._was_lost(failure) from None
+            raise self._mark_lost(failure) from None
         if response is None:
-            raise self._was_lost(CallFailed("OK", "the server ended it"))
+            raise self._mark_lost(CallFailed("OK", "the server ended it"))
         if not _matches(response, self._sequence):
             self.abort()
-            raise TransactionLost(f"{MISMATCH}. Nothing was committed: roll back and retry")
+            raise TransactionLost(
+                f"{SEQUENCE_MISMATCH_MESSAGE}. Nothing was committed: roll back and retry"
+            )
         return response
 
-    def _was_lost(self, failure: CallFailed) -> DatabaseError:
-        self.lost = True
-        self.repeatable &= not isinstance(failure, LeftBehind)
-        self.end()
-        if (refused := too_large(failure.detail)) is not None:
+    def _mark_lost(self, failure: CallFailed) -> DatabaseError:
+        self.is_lost = True
+        self.is_replayable &= not isinstance(failure, CallOwnedByParent)
+        self.close()
+        if (refused := parse_too_large_error(failure.detail)) is not None:
             return refused  # a retry would fail in the same way
-        why = failure.detail or failure.code
-        return TransactionLost(f"the transaction was lost, run it again: {why}")
+        reason = failure.detail or failure.code
+        return TransactionLost(f"the transaction was lost, run it again: {reason}")
 
 
-def _exchanges(request: Request, response: Any) -> list[tuple[Request, Any]]:
+def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
     """Return the steps to record for a replay.
 
     A batch is split, because older leaders refuse it.
@@ -357,7 +367,7 @@ def _exchanges(request: Request, response: Any) -> list[tuple[Request, Any]]:
     if not request.HasField("batch"):
         return [(request, response)]
     responses = [sql_pb2.TransactResponse(result=result, open=True) for result in response.results]
-    if response.HasField("error") and response.error.message != UNKNOWN_REQUEST:
+    if response.HasField("error") and response.error.message != UNKNOWN_REQUEST_MESSAGE:
         responses.append(sql_pb2.TransactResponse(error=response.error, open=response.open))
     pairs = zip(request.batch.statements, responses, strict=False)
     exchanges = [(Request(execute=statement), single) for statement, single in pairs]
@@ -371,25 +381,27 @@ def _matches(response: Any, sequence: int) -> bool:
     return response.sequence in {sequence, 0}
 
 
-def _are_alike(one: Any, other: Any) -> bool:
+def _are_equivalent(first: Any, second: Any) -> bool:
     """Return whether two responses look the same to a program. Releases encode them differently."""
-    return one == other or _seen(one) == _seen(other)
+    return first == second or _observable(first) == _observable(second)
 
 
-def _seen(answer: Any) -> tuple[Any, ...]:
-    result = answer.result
-    rows, columns = list(from_rows(result)), list(result.columns)
+def _observable(response: Any) -> tuple[Any, ...]:
+    result = response.result
+    rows, columns = list(decode_rows(result)), list(result.columns)
     # Not the error's offset: SQLite reports none if the statement came from the leader's cache.
-    error = answer.error.code, answer.error.message
-    return error, answer.open, columns, rows, result.rows_affected, result.last_insert_rowid
+    error = response.error.code, response.error.message
+    return error, response.open, columns, rows, result.rows_affected, result.last_insert_rowid
 
 
-async def _open(servers: Servers, requests: Sequence[Request]) -> tuple[Stream, Any]:
+async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[CallStream, Any]:
     """Open a Transact call, send ``requests``, and return the stream and its first response."""
 
-    async def once(wire: Wire, metadata: Metadata, left_s: float) -> tuple[Stream, Any]:
+    async def attempt(
+        transport: Transport, metadata: CallMetadata, left_s: float
+    ) -> tuple[CallStream, Any]:
         del left_s  # the call lives as long as the transaction
-        stream = await wire.converse(TRANSACT, requests, metadata)
+        stream = await transport.open_bidi_stream(TRANSACT_RPC, requests, metadata)
         try:
             response = await stream.receive()
         except BaseException:
@@ -399,10 +411,10 @@ async def _open(servers: Servers, requests: Sequence[Request]) -> tuple[Stream, 
             raise CallFailed("UNAVAILABLE", "the server ended the transaction at once")
         if not _matches(response, BEGIN_SEQUENCE):
             stream.cancel()
-            raise CallFailed("INTERNAL", MISMATCH)
+            raise CallFailed("INTERNAL", SEQUENCE_MISMATCH_MESSAGE)
         if response.HasField("error"):
             stream.cancel()
-            raise from_statement(response.error)
+            raise from_statement_error(response.error)
         return stream, response
 
-    return await servers.reach(once, Effect.NONE)
+    return await servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)

@@ -67,11 +67,11 @@ ROWID = TypeObject("INTEGER")
 ADAPTERS: dict[Any, Callable[[Any], Any]] = getattr(sqlite3, "adapters", {})
 CONVERTERS: dict[str, Callable[[bytes], Any]] = getattr(sqlite3, "converters", {})
 _PLAIN = frozenset((int, float, str, bytes, bytearray, memoryview, type(None)))
-SEQUENCES = (tuple, list)
+SEQUENCE_TYPES = (tuple, list)
 _NAMED_TYPE = re.compile(r"(.*?)\s?\[([^\]]+)\]")
 
 
-class Verbatim(NamedTuple):
+class UnadaptedValue(NamedTuple):
     """A parameter to which no adapter is applied, because it is internal or already adapted."""
 
     value: Any
@@ -82,13 +82,13 @@ def has_adapter(kind: type) -> bool:
     return (kind, sqlite3.PrepareProtocol) in ADAPTERS
 
 
-def adapted(value: Any) -> Any:
+def apply_adapter(value: Any) -> Any:
     """Return a parameter after its adapter or its ``__conform__`` method, as in sqlite3.
 
     The default adapters for dates are deprecated and skipped; ``encode_value_into`` produces the
     same text.
     """
-    if type(value) is Verbatim:
+    if type(value) is UnadaptedValue:
         return value.value
     adapter = ADAPTERS.get((type(value), sqlite3.PrepareProtocol))
     if getattr(adapter, "__module__", "") == "sqlite3.dbapi2":
@@ -96,19 +96,19 @@ def adapted(value: Any) -> Any:
     return sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
 
 
-def converters(
+def column_converters(
     description: Sequence[tuple[Any, ...]], detect_types: int
 ) -> list[Callable[[bytes], Any] | None]:
     """Return the registered converter of each column, or None, following the rules of sqlite3."""
-    found = []
+    result = []
     for name, declared, *_ in description:
         converter = None
         if detect_types & sqlite3.PARSE_COLNAMES and (named := _named_type(name)):
             converter = CONVERTERS.get(named[2].upper())
         if converter is None and detect_types & sqlite3.PARSE_DECLTYPES and declared:
             converter = CONVERTERS.get(re.split(r"[ (]", declared)[0].upper())
-        found.append(converter)
-    return found
+        result.append(converter)
+    return result
 
 
 def _named_type(name: str) -> re.Match[str] | None:
@@ -116,37 +116,37 @@ def _named_type(name: str) -> re.Match[str] | None:
     return _NAMED_TYPE.match(name, 0, name.rfind("]") + 1)
 
 
-def without_type(name: str) -> str:
+def strip_column_type(name: str) -> str:
     """Return a column name without the ``[type]`` suffix that PARSE_COLNAMES interprets."""
     named = _named_type(name)
     return name if named is None else named[1]
 
 
-def shape(
+def make_row_converter(
     description: Sequence[tuple[Any, ...]] | None, text_factory: Any, detect_types: int
 ) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
     """Return a function that applies converters and ``text_factory`` to a row.
 
     None if none apply.
     """
-    own = converters(description or (), detect_types) if detect_types else []
-    if text_factory is str and not any(own):
+    per_column = column_converters(description or (), detect_types) if detect_types else []
+    if text_factory is str and not any(per_column):
         return None
-    own = own or [None] * len(description or ())
+    per_column = per_column or [None] * len(description or ())
 
-    def value(found: Any, converter: Callable[[bytes], Any] | None) -> Any:
-        if converter is not None and found is not None:
-            if found in (b"", ""):
+    def value(raw: Any, converter: Callable[[bytes], Any] | None) -> Any:
+        if converter is not None and raw is not None:
+            if raw in (b"", ""):
                 return None  # as in sqlite3
-            return converter(found if isinstance(found, bytes) else str(found).encode())
-        if isinstance(found, str) and text_factory is not str:
-            return text_factory(found.encode())
-        return found
+            return converter(raw if isinstance(raw, bytes) else str(raw).encode())
+        if isinstance(raw, str) and text_factory is not str:
+            return text_factory(raw.encode())
+        return raw
 
-    return lambda row: tuple(map(value, row, own))
+    return lambda row: tuple(map(value, row, per_column))
 
 
-def put(message: sql_pb2.Value, value: object) -> None:
+def encode_value_into(message: sql_pb2.Value, value: object) -> None:
     """Encode a value into an empty ``message``.
 
     Dates and times become ISO 8601 text, as in sqlite3.
@@ -155,7 +155,7 @@ def put(message: sql_pb2.Value, value: object) -> None:
     if the value does not fit into SQLite, and ProgrammingError if its type is not supported.
     """
     if type(value) not in _PLAIN or has_adapter(type(value)):
-        value = adapted(value)
+        value = apply_adapter(value)
     match value:
         case None:
             pass
@@ -187,7 +187,7 @@ def put(message: sql_pb2.Value, value: object) -> None:
                 raise ProgrammingError(text) from None
 
 
-def from_rows(message: sql_pb2.QueryResponse | sql_pb2.Result) -> Iterable[tuple[Any, ...]]:
+def decode_rows(message: sql_pb2.QueryResponse | sql_pb2.Result) -> Iterable[tuple[Any, ...]]:
     """Decode the rows of a response into tuples. This takes most of the time of a large read."""
     if isinstance(message, sql_pb2.QueryResponse) and message.packed_rows:
         return msgpack.unpackb(message.packed_rows, use_list=False)  # type: ignore[no-any-return]
@@ -195,10 +195,10 @@ def from_rows(message: sql_pb2.QueryResponse | sql_pb2.Result) -> Iterable[tuple
         return chain.from_iterable(
             msgpack.unpackb(rows, use_list=False) for rows in message.packed_rows
         )
-    return map(_from_row, message.rows)
+    return map(_decode_row, message.rows)
 
 
-def _from_row(row: sql_pb2.Row) -> tuple[Any, ...]:
+def _decode_row(row: sql_pb2.Row) -> tuple[Any, ...]:
     return tuple(
         [
             getattr(value, kind) if (kind := value.WhichOneof("kind")) is not None else None
@@ -207,7 +207,7 @@ def _from_row(row: sql_pb2.Row) -> tuple[Any, ...]:
     )
 
 
-def put_parameters(
+def encode_parameters_into(
     message: sql_pb2.Parameters,
     values: Sequence[Any] | Mapping[str, Any],
     names: Iterable[str] | None = None,
@@ -217,9 +217,9 @@ def put_parameters(
     Only ``names`` are taken from a mapping, because programs often pass all of ``vars(obj)`` or
     ``locals()``.
     """
-    if type(values) in SEQUENCES:  # fast path: no protocol checks needed
+    if type(values) in SEQUENCE_TYPES:  # fast path: no protocol checks needed
         for value in values:
-            put(message.positional.add(), value)
+            encode_value_into(message.positional.add(), value)
         return
     if isinstance(values, Mapping):
         for name in values if names is None else names:
@@ -227,13 +227,13 @@ def put_parameters(
                 value = values[name]
             except KeyError:
                 raise ProgrammingError(f"there is no value for the parameter :{name}") from None
-            put(message.named[name], value)
+            encode_value_into(message.named[name], value)
         return
-    found: Any = values
-    if not (isinstance(found, Iterable) or hasattr(found, "__len__")):
+    sequence: Any = values
+    if not (isinstance(sequence, Iterable) or hasattr(sequence, "__len__")):
         raise ProgrammingError("parameters are a sequence or a mapping")
-    if not isinstance(found, Iterable):
-        found = [found[place] for place in range(len(found))]
+    if not isinstance(sequence, Iterable):
+        sequence = [sequence[place] for place in range(len(sequence))]
     positional = message.positional
-    for value in found:
-        put(positional.add(), value)
+    for value in sequence:
+        encode_value_into(positional.add(), value)

@@ -16,36 +16,36 @@ from google.protobuf.message import Message
 from dqlite_py.pb import rpc_pb2, sql_pb2
 
 T = TypeVar("T")
-Metadata = Sequence[tuple[str, str]]
+CallMetadata = Sequence[tuple[str, str]]
 
 
-class Method(NamedTuple):
+class RpcMethod(NamedTuple):
     """A gRPC method: its path and the type of its responses."""
 
     path: str
     response: type[Message]
 
 
-def _sql(name: str, response: type[Message]) -> Method:
-    return Method(f"/dqlite.v1.SQL/{name}", response)
+def _sql(name: str, response: type[Message]) -> RpcMethod:
+    return RpcMethod(f"/dqlite.v1.SQL/{name}", response)
 
 
-EXECUTE = _sql("Execute", sql_pb2.ExecuteResponse)
-QUERY = _sql("Query", sql_pb2.QueryResponse)
-READ = _sql("Read", sql_pb2.QueryResponse)
-TRANSACT = _sql("Transact", sql_pb2.TransactResponse)
-INTERRUPT = _sql("Interrupt", sql_pb2.InterruptResponse)
-CREATE_DATABASE = _sql("CreateDatabase", sql_pb2.CreateDatabaseResponse)
-SET_QUOTA = _sql("SetQuota", sql_pb2.SetQuotaResponse)
-DROP_DATABASE = _sql("DropDatabase", sql_pb2.DropDatabaseResponse)
-LIST_DATABASES = _sql("ListDatabases", sql_pb2.ListDatabasesResponse)
-BACKUP = _sql("Backup", sql_pb2.BackupResponse)
-CHANGES = _sql("Changes", sql_pb2.ChangesResponse)
-AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse)
+EXECUTE_RPC = _sql("Execute", sql_pb2.ExecuteResponse)
+QUERY_RPC = _sql("Query", sql_pb2.QueryResponse)
+READ_RPC = _sql("Read", sql_pb2.QueryResponse)
+TRANSACT_RPC = _sql("Transact", sql_pb2.TransactResponse)
+INTERRUPT_RPC = _sql("Interrupt", sql_pb2.InterruptResponse)
+CREATE_DATABASE_RPC = _sql("CreateDatabase", sql_pb2.CreateDatabaseResponse)
+SET_QUOTA_RPC = _sql("SetQuota", sql_pb2.SetQuotaResponse)
+DROP_DATABASE_RPC = _sql("DropDatabase", sql_pb2.DropDatabaseResponse)
+LIST_DATABASES_RPC = _sql("ListDatabases", sql_pb2.ListDatabasesResponse)
+BACKUP_RPC = _sql("Backup", sql_pb2.BackupResponse)
+CHANGES_RPC = _sql("Changes", sql_pb2.ChangesResponse)
+AUTHENTICATE_RPC = RpcMethod("/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse)
 
 
-READS = frozenset((QUERY, READ))
-STATEMENTS = frozenset((EXECUTE, READ))  # these calls get no deadline
+READ_METHODS = frozenset((QUERY_RPC, READ_RPC))
+STATEMENT_METHODS = frozenset((EXECUTE_RPC, READ_RPC))  # these calls get no deadline
 
 
 class CallFailed(Exception):
@@ -56,15 +56,15 @@ class CallFailed(Exception):
     match the server.
     """
 
-    def __init__(self, code: str, detail: str, *, lasting: bool = False) -> None:
+    def __init__(self, code: str, detail: str, *, is_permanent: bool = False) -> None:
         super().__init__(f"{code}: {detail}")
         self.code = code
         self.detail = detail
-        self.lasting = lasting
-        self.unsent = code == "UNAVAILABLE" and "failed to connect" in detail
+        self.is_permanent = is_permanent
+        self.was_not_sent = code == "UNAVAILABLE" and "failed to connect" in detail
 
 
-class Interrupted(CallFailed):
+class CallInterrupted(CallFailed):
     """A call that another thread has aborted with ``Transport.interrupt``. It is not retried."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class CallerTimeout(BaseException):
         self.error = error
 
 
-def raise_if_callers(error: TimeoutError, started_s: float, timeout_s: float | None) -> None:
+def raise_if_caller_timeout(error: TimeoutError, started_s: float, timeout_s: float | None) -> None:
     """Raise CallerTimeout unless ``error`` is the timeout of the blocking call itself.
 
     ``started_s`` is the monotonic time at which that call began.
@@ -92,7 +92,7 @@ def raise_if_callers(error: TimeoutError, started_s: float, timeout_s: float | N
         raise CallerTimeout(error) from None
 
 
-class Stream(Protocol):
+class CallStream(Protocol):
     """The client's end of a streaming call."""
 
     async def send(self, message: Message) -> None:
@@ -105,32 +105,36 @@ class Stream(Protocol):
         """Cancel the call, so that ``receive`` raises CallFailed. Does nothing if it has ended."""
 
 
-class Wire(Protocol):
+class Transport(Protocol):
     """A channel for calls to one server, over the network or inside the process."""
 
-    async def ask(
-        self, method: Method, request: Message, metadata: Metadata, timeout_s: float | None
+    async def call_unary(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None
     ) -> Any:
         """Send one request and return its response. Raises CallFailed.
 
         If ``timeout_s`` is None, the call has no deadline.
         """
 
-    async def again(self, method: Method, request: bytes, metadata: Metadata) -> bytes | None:
+    async def repeat_unary(
+        self, method: RpcMethod, request: bytes, metadata: CallMetadata
+    ) -> bytes | None:
         """Send an encoded, idempotent request on the fast path, and return the encoded response.
 
         Return None if the caller must use ``call_unary`` instead. Raises CallFailed.
         """
 
-    async def converse(
-        self, method: Method, requests: Sequence[Message], metadata: Metadata
-    ) -> Stream:
+    async def open_bidi_stream(
+        self, method: RpcMethod, requests: Sequence[Message], metadata: CallMetadata
+    ) -> CallStream:
         """Open a bidirectional stream and send its first requests."""
 
-    async def listen(self, method: Method, request: Message, metadata: Metadata) -> Stream:
+    async def open_server_stream(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata
+    ) -> CallStream:
         """Open a call with one request and a stream of responses."""
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Wait for ``seconds``, by blocking or suspending as the transport requires."""
 
     def interrupt(self) -> None:
@@ -140,7 +144,7 @@ class Wire(Protocol):
         """Cancel all calls and close the connections."""
 
 
-def finish(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that uses only blocking transports, and return its result."""
     try:
         coroutine.send(None)

@@ -15,18 +15,18 @@ from uuid import uuid4
 from dqlite_py.client.exceptions import Error, OperationalError, OutcomeUnknown
 
 # Servers refuse a key whose version is older than the records that they still have.
-VERSION_OLD_S = 20.0
-CLIENT_VERSIONS = 100_000  # 50,000 log entries, half the lifetime of a record
-TOO_OLD = "the idempotency key is too old"
-_NO_RECORD = f"{TOO_OLD} to tell"
+MAX_VERSION_AGE_S = 20.0
+CLIENT_ID_LIFETIME_VERSIONS = 100_000  # 50,000 log entries, half the lifetime of a record
+KEY_TOO_OLD_MESSAGE = "the idempotency key is too old"
+_NO_RECORD = f"{KEY_TOO_OLD_MESSAGE} to tell"
 
 
-class WriteKeys:
+class IdempotencyKeyGenerator:
     """A generator of idempotency keys for one connection, whose writes are sent one at a time."""
 
     def __init__(self) -> None:
-        self.newest = ""  # the key of the latest write request or transaction
-        self.abandoned = ""  # the key of a write with an unknown outcome, possibly in flight
+        self.latest_key = ""  # the key of the latest write request or transaction
+        self.abandoned_key = ""  # the key of a write with an unknown outcome, possibly in flight
         self._version = 0  # the newest version of the database that a server has reported
         self._version_s = float("-inf")  # when a server last reported a version
         self._prefix = ""
@@ -35,39 +35,39 @@ class WriteKeys:
     @property
     def needs_version(self) -> bool:
         """Whether ``observe_version`` needs a current version before the next key is made."""
-        return time.monotonic() - self._version_s > VERSION_OLD_S
+        return time.monotonic() - self._version_s > MAX_VERSION_AGE_S
 
-    def saw(self, version: int) -> None:
+    def observe_version(self, version: int) -> None:
         """Record a version of the database that a server has just reported."""
         self._version = max(self._version, version)
         self._version_s = time.monotonic()
 
-    def make(self) -> str:
+    def next_key(self) -> str:
         """Return the next key. A forked process gets a client id of its own."""
-        is_old = self._version - self._prefix_version > CLIENT_VERSIONS
+        is_old = self._version - self._prefix_version > CLIENT_ID_LIFETIME_VERSIONS
         if is_old or self._process_id != os.getpid():
             self._prefix = f"{self._version}:seq:{uuid4().hex}:"
             self._prefix_version, self._process_id = self._version, os.getpid()
         self._number += 1
-        self.newest = f"{self._prefix}{self._number:016x}"
-        return self.newest
+        self.latest_key = f"{self._prefix}{self._number:016x}"
+        return self.latest_key
 
     @contextmanager
-    def in_flight(self, key: str) -> Iterator[None]:
+    def track_in_flight(self, key: str) -> Iterator[None]:
         """Mark the key as abandoned if the block is interrupted, or its outcome is unknown."""
         try:
             yield
         except BaseException as error:
             if isinstance(error, OutcomeUnknown) or not isinstance(error, Error):
-                self.abandoned = key
+                self.abandoned_key = key
             raise
 
-    def renew(self) -> None:
+    def renew_client_id(self) -> None:
         """Give the next key a new client id and a current version."""
         self._process_id, self._version_s = 0, float("-inf")
 
 
-def is_stale(error: Error) -> bool:
+def is_stale_key_error(error: Error) -> bool:
     """Return whether the first attempt of a write was refused for the age of its key.
 
     The write has not run, so it can be sent again under a renewed key.
@@ -76,7 +76,7 @@ def is_stale(error: Error) -> bool:
     return is_refusal and _NO_RECORD in str(error)
 
 
-def fence_failed(error: Error) -> OperationalError:
+def fence_failed_error(error: Error) -> OperationalError:
     """Return the error for a write that could not be ordered after an abandoned one."""
     return OperationalError(
         f"the statement was not run, because an earlier, interrupted write may still be in flight: "

@@ -11,23 +11,23 @@ from typing import Any
 
 import msgpack
 
-from dqlite_py.cluster.beginning import Origin
-from dqlite_py.cluster.gathering import ASK, ENTER, Newcomer
+from dqlite_py.cluster.beginning import ClusterOrigin
+from dqlite_py.cluster.gathering import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
 from dqlite_py.cluster.join import (
+    JOIN_PROTOCOL_VERSION,
     NONCE_BYTES,
-    VERSION,
-    JoinAnswer,
+    JoinNonces,
+    JoinProver,
     JoinRequest,
-    Nonces,
+    JoinResponse,
     PendingChallenges,
-    Prover,
-    check_shape,
+    join_request_error,
+    make_prover,
     member_to_pb,
-    plain_record,
-    prover,
+    portable_member_record,
 )
-from dqlite_py.cluster.tokens import Token
-from dqlite_py.cluster.visits import CERTIFICATES, Key, key_of, receive
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.cluster.visits import CERTIFICATE_PROBE_KEY, ProbeKey, probe_key_of, serve_probe
 from dqlite_py.errors import (
     AuthenticationFailed,
     ConfChangeInProgress,
@@ -51,7 +51,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import unpack_member
 from dqlite_py.replica.contract import Member, ReplicaPort
 from dqlite_py.replica.replica import Replica
-from dqlite_py.seams import Clock, Stream, until_next
+from dqlite_py.seams import Clock, Stream, delay_to_next_multiple
 from dqlite_py.system import audit
 
 log = logging.getLogger(__name__)
@@ -59,19 +59,19 @@ log = logging.getLogger(__name__)
 
 # --- the admission decision, a pure function of the member list -----------------------------------
 @dataclass(frozen=True, slots=True)
-class Admit:
+class AddMember:
     """Admission decision: no member conflicts with the request, so add a new member."""
 
 
 @dataclass(frozen=True, slots=True)
-class Resume:
+class ResumeMember:
     """Admission decision: the server is listed but has never served, so admit it again."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
-class Refuse:
+class RejectJoin:
     """Admission decision: the server may not join.
 
     ``reason`` is one line with the cause and the remedy.
@@ -81,17 +81,17 @@ class Refuse:
 
 
 @dataclass(frozen=True, slots=True)
-class Replace:
+class ReplaceMember:
     """Admission decision: replace a conflicting member that never served, if it is gone."""
 
     member: Member
     reason: str  # the rejection to send if that member is alive
 
 
-Decision = Admit | Resume | Refuse | Replace
+AdmissionDecision = AddMember | ResumeMember | RejectJoin | ReplaceMember
 
 
-def decide(members: Sequence[Member], request: JoinRequest) -> Decision:
+def decide_admission(members: Sequence[Member], request: JoinRequest) -> AdmissionDecision:
     """Decide how to handle a join request, given the applied member list.
 
     A server that crashed before it stored the response returns with the same name and peer URLs,
@@ -102,23 +102,23 @@ def decide(members: Sequence[Member], request: JoinRequest) -> Decision:
     for member in members:
         same_urls = frozenset(member.peer_urls) == wanted
         if same_urls and member.name in {"", request.name}:
-            return _known(member)
+            return _decide_known_member(member)
         if member.name == request.name:
-            return _in_the_way(
+            return _decide_conflict(
                 member,
                 f"duplicate node name found, please use a unique name for this node: "
                 f"{member.name} is member {member.id:x} at {','.join(member.peer_urls)}",
             )
         if taken := sorted(wanted & frozenset(member.peer_urls)):
-            return _in_the_way(
+            return _decide_conflict(
                 member,
                 f"peer URL {taken[0]} belongs to member {member.id:x} "
                 f"({member.name or 'unnamed'}); advertise another one or remove that member",
             )
-    return Admit()
+    return AddMember()
 
 
-def has_run(member: Member) -> bool:
+def has_served(member: Member) -> bool:
     """Return whether a member has ever served.
 
     A server publishes its client URLs when it first does.
@@ -128,7 +128,7 @@ def has_run(member: Member) -> bool:
     return bool(member.client_urls) or (member.is_witness and not member.is_learner)
 
 
-def why_no_witness(members: Sequence[Member], older: Sequence[Member]) -> str:
+def witness_rejection_reason(members: Sequence[Member], older: Sequence[Member]) -> str:
     """Return why a witness may not join and what to do, or an empty string if it may join.
 
     ``older`` are the members that are not known to support witnesses.
@@ -136,10 +136,10 @@ def why_no_witness(members: Sequence[Member], older: Sequence[Member]) -> str:
     if older:
         names = ", ".join(one.name or f"{one.id:x}" for one in older)
         return f"upgrade {names} first, or start it: all members must know what a witness is"
-    if there := next((one for one in members if one.is_witness), None):
+    if witness := next((one for one in members if one.is_witness), None):
         return (
-            f"the cluster has the witness {there.name} already, and a second one would bring "
-            f"nothing; if that one is gone, run `dqlite-py member remove {there.id:x}` before"
+            f"the cluster has the witness {witness.name} already, and a second one would bring "
+            f"nothing; if that one is gone, run `dqlite-py member remove {witness.id:x}` before"
         )
     servers = sum(not one.stays_learner for one in members)
     if servers == 1:
@@ -152,33 +152,33 @@ def why_no_witness(members: Sequence[Member], older: Sequence[Member]) -> str:
     return ""
 
 
-def _in_the_way(member: Member, reason: str) -> Refuse | Replace:
+def _decide_conflict(member: Member, reason: str) -> RejectJoin | ReplaceMember:
     """Decide on a join request whose name or peer URL belongs to ``member``.
 
     A member that was admitted but never started is usually the same server, before its flags were
     corrected.
     """
-    if has_run(member) or not member.let_in:
-        return Refuse(reason)
-    return Replace(member, f"{reason}; it was let in and is about to serve")
+    if has_served(member) or not member.is_self_joined:
+        return RejectJoin(reason)
+    return ReplaceMember(member, f"{reason}; it was let in and is about to serve")
 
 
-def _known(member: Member) -> Resume | Refuse:
-    if has_run(member):
-        return Refuse(
+def _decide_known_member(member: Member) -> ResumeMember | RejectJoin:
+    if has_served(member):
+        return RejectJoin(
             f"member {member.id:x} ({member.name}) has run before and its data is not here; "
             f"if that data is lost, run `dqlite-py member remove {member.id:x}` on another member "
             "and start again"
         )
-    return Resume(member)
+    return ResumeMember(member)
 
 
 # --- joining through the client port --------------------------------------------------------------
 
-ADMIT_CALL = "cluster.admit"
+ADMIT_PEER_CALL = "cluster.admit"
 ADMIT_TIMEOUT_S = 10.0
 # Errors that block a membership change only temporarily. Any other error needs an operator.
-PASSING: dict[type[DqliteError], str] = {
+TRANSIENT_ERRORS: dict[type[DqliteError], str] = {
     NoLeader: "the cluster has no leader",
     NotLeader: "leadership is moving",
     PeerUnreachable: "the leader can not be reached",
@@ -199,7 +199,7 @@ class JoinService:
     def __init__(
         self,
         replica: ReplicaPort,
-        token: Token,
+        token: ClusterToken,
         clock: Clock,
         random_bytes: Callable[[int], bytes],
     ) -> None:
@@ -209,23 +209,25 @@ class JoinService:
         self._random_bytes = random_bytes
         self._pending = PendingChallenges()
         self._admitting = asyncio.Lock()
-        self._let_in_s: dict[int, float] = {}  # by member id, when this leader admitted it
-        replica.register_call(ADMIT_CALL, self._on_admit)
+        self._admitted_at_s: dict[int, float] = {}  # by member id, when this leader admitted it
+        replica.register_call(ADMIT_PEER_CALL, self._on_admit)
 
     async def challenge(
         self, request: join_pb2.ChallengeRequest, _call: object = None
     ) -> join_pb2.ChallengeResponse:
         """Respond to a challenge; raise AuthenticationFailed for an unknown token or version."""
-        if request.version != VERSION:
+        if request.version != JOIN_PROTOCOL_VERSION:
             raise AuthenticationFailed(detail=f"join protocol {request.version} is not known here")
-        token = next((one for one in self._token.accepted if one.id == request.token_id), None)
+        token = next(
+            (one for one in self._token.accepted_tokens if one.id == request.token_id), None
+        )
         if token is None:
             raise AuthenticationFailed(detail="unknown token")
-        nonces = Nonces(request.client_nonce, self._random_bytes(NONCE_BYTES))
+        nonces = JoinNonces(request.client_nonce, self._random_bytes(NONCE_BYTES))
         self._pending.issue(nonces, self._clock.now_s())
         own = self._replica.member_id
         return join_pb2.ChallengeResponse(
-            version=VERSION,
+            version=JOIN_PROTOCOL_VERSION,
             server_nonce=nonces.server,
             cluster_id=self._replica.cluster_id,
             member_id=own,
@@ -243,63 +245,67 @@ class JoinService:
         The response is sent after the membership change is committed. Raises AuthenticationFailed
         if the joiner does not prove that it knows the token.
         """
-        nonces = Nonces(request.client_nonce, request.server_nonce)
-        asked = JoinRequest(request.name, tuple(request.peer_urls), tuple(request.client_urls))
-        proofs = self._proven(nonces, asked, request.proof)
+        nonces = JoinNonces(request.client_nonce, request.server_nonce)
+        join_request = JoinRequest(
+            request.name, tuple(request.peer_urls), tuple(request.client_urls)
+        )
+        proofs = self._verify_redeem(nonces, join_request, request.proof)
         self._pending.redeem(nonces, self._clock.now_s())
-        answer = await self.admit(asked)
+        response = await self.admit(join_request)
         log.info(
             "join request answered",
             extra={
-                "joiner": asked.name,
-                "joiner_id": f"{answer.member_id:x}",
-                "refusal": answer.refusal,
+                "joiner": join_request.name,
+                "joiner_id": f"{response.member_id:x}",
+                "refusal": response.refusal,
             },
         )
         return join_pb2.RedeemResponse(
-            cluster_id=answer.cluster_id,
-            member_id=answer.member_id,
-            members=[member_to_pb(member) for member in answer.members],
-            refusal=answer.refusal,
-            retry=answer.retry,
-            proof=proofs.answer_proof(nonces, asked, answer),
+            cluster_id=response.cluster_id,
+            member_id=response.member_id,
+            members=[member_to_pb(member) for member in response.members],
+            refusal=response.refusal,
+            retry=response.retry,
+            proof=proofs.response_proof(nonces, join_request, response),
         )
 
-    def _prover(self, token: Token) -> Prover:
-        return prover(token, self._replica.cluster_id, self._replica.member_id)
+    def _prover(self, token: ClusterToken) -> JoinProver:
+        return make_prover(token, self._replica.cluster_id, self._replica.member_id)
 
-    def _proven(self, nonces: Nonces, asked: JoinRequest, proof: bytes) -> Prover:
+    def _verify_redeem(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> JoinProver:
         """Return the prover of the token that the joiner used; raise AuthenticationFailed."""
-        newest, *former = map(self._prover, self._token.accepted)
-        for one in former:
+        newest, *former = map(self._prover, self._token.accepted_tokens)
+        for candidate in former:
             with suppress(AuthenticationFailed):
-                one.check_redeem(nonces, asked, proof)
-                return one
-        newest.check_redeem(nonces, asked, proof)
+                candidate.check_redeem(nonces, request, proof)
+                return candidate
+        newest.check_redeem(nonces, request, proof)
         return newest
 
-    async def admit(self, asked: JoinRequest) -> JoinAnswer:
+    async def admit(self, request: JoinRequest) -> JoinResponse:
         """Request the admission of an authenticated server, and return the leader's decision."""
-        if malformed := check_shape(asked):
-            return self._refused(malformed, retry=False)
-        if asked.is_witness and (older := self._replica.members_before(FeatureVersion.WITNESSES)):
+        if malformed := join_request_error(request):
+            return self._rejection(malformed, retry=False)
+        if request.is_witness and (
+            older := self._replica.members_older_than(FeatureVersion.WITNESSES)
+        ):
             # Checked before forwarding, because an older leader would admit the witness as a
             # server. A retry may succeed: a member whose version is not known yet may be current.
-            return self._refused(why_no_witness((), older), retry=True)
-        if (partner := self._awaited_partner(asked)) is not None:
+            return self._rejection(witness_rejection_reason((), older), retry=True)
+        if (partner := self._unstarted_second_voter(request)) is not None:
             members = tuple(self._replica.members())
-            return JoinAnswer(self._replica.cluster_id, partner.id, members)
-        payload = msgpack.packb([asked.name, asked.peer_urls, asked.client_urls])
+            return JoinResponse(self._replica.cluster_id, partner.id, members)
+        payload = msgpack.packb([request.name, request.peer_urls, request.client_urls])
         try:
-            data = await self._replica.call_leader(ADMIT_CALL, payload, ADMIT_TIMEOUT_S)
+            data = await self._replica.call_leader(ADMIT_PEER_CALL, payload, ADMIT_TIMEOUT_S)
         except (RequestRefused, OutcomeUnknown) as error:
             if isinstance(error, OutcomeUnknown):
                 # A retry is safe, because admission is idempotent.
-                return self._refused(f"no answer from the leader: {error}", retry=True)
-            passing = PASSING.get(type(error))
-            return self._refused(passing or str(error), retry=passing is not None)
+                return self._rejection(f"no answer from the leader: {error}", retry=True)
+            transient = TRANSIENT_ERRORS.get(type(error))
+            return self._rejection(transient or str(error), retry=transient is not None)
         member_id, members, refusal, *retry = msgpack.unpackb(data)
-        return JoinAnswer(
+        return JoinResponse(
             self._replica.cluster_id,
             member_id,
             tuple(unpack_member(member) for member in members),
@@ -307,7 +313,7 @@ class JoinService:
             bool(retry),
         )
 
-    def _awaited_partner(self, asked: JoinRequest) -> Member | None:
+    def _unstarted_second_voter(self, request: JoinRequest) -> Member | None:
         """Return the other of two voters, if it is the requester and has never served.
 
         Nothing can commit without that voter, so no leader could admit it. Admitting it here is
@@ -316,13 +322,13 @@ class JoinService:
         """
         members, own = self._replica.members(), self._replica.member_id
         others = [one for one in members if not one.is_learner and one.id != own]
-        decision = decide(members, asked) if len(others) == 1 else None
-        if not isinstance(decision, Resume) or decision.member != others[0]:
+        decision = decide_admission(members, request) if len(others) == 1 else None
+        if not isinstance(decision, ResumeMember) or decision.member != others[0]:
             return None
         return decision.member if self._replica.leader_id != decision.member.id else None
 
-    def _refused(self, reason: str, *, retry: bool) -> JoinAnswer:
-        return JoinAnswer(self._replica.cluster_id, 0, (), reason, retry)
+    def _rejection(self, reason: str, *, retry: bool) -> JoinResponse:
+        return JoinResponse(self._replica.cluster_id, 0, (), reason, retry)
 
     async def _on_admit(self, payload: bytes) -> bytes:
         """Handle an admission request on the leader.
@@ -332,33 +338,33 @@ class JoinService:
         if not self._replica.is_leader:
             raise NotLeader
         name, peer_urls, client_urls = msgpack.unpackb(payload)
-        asked = JoinRequest(name, tuple(peer_urls), tuple(client_urls))
+        request = JoinRequest(name, tuple(peer_urls), tuple(client_urls))
         if self._admitting.locked():
             raise ConfChangeInProgress
         async with self._admitting:
-            await self._replica.barrier()
-            decision = decide(self._replica.members(), asked)
-            if asked.is_witness and isinstance(decision, Admit):
-                older = self._replica.members_before(FeatureVersion.WITNESSES)
-                if refusal := why_no_witness(self._replica.members(), older):
-                    return _packed(0, [], refusal, retry=bool(older))
-            while isinstance(decision, Replace):
-                if not await self._is_lost(decision.member):
-                    return _packed(0, [], decision.reason)
+            await self._replica.read_barrier()
+            decision = decide_admission(self._replica.members(), request)
+            if request.is_witness and isinstance(decision, AddMember):
+                older = self._replica.members_older_than(FeatureVersion.WITNESSES)
+                if refusal := witness_rejection_reason(self._replica.members(), older):
+                    return _pack_decision(0, [], refusal, retry=bool(older))
+            while isinstance(decision, ReplaceMember):
+                if not await self._is_abandoned(decision.member):
+                    return _pack_decision(0, [], decision.reason)
                 await self._replica.remove_member(decision.member.id)
-                decision = decide(self._replica.members(), asked)
+                decision = decide_admission(self._replica.members(), request)
             match decision:
-                case Refuse():
-                    return _packed(0, [], decision.reason)
-                case Resume(member):
-                    member_id = await self._resume(member, asked)
-                case Admit():
-                    member_id = await self._add(asked, asked.name)
-                    self._warn_of_idle_witness()
-            members = [plain_record(member) for member in self._replica.members()]
-            return _packed(member_id, members, "")
+                case RejectJoin():
+                    return _pack_decision(0, [], decision.reason)
+                case ResumeMember(member):
+                    member_id = await self._resume(member, request)
+                case AddMember():
+                    member_id = await self._add(request, request.name)
+                    self._warn_if_witness_redundant()
+            members = [portable_member_record(member) for member in self._replica.members()]
+            return _pack_decision(member_id, members, "")
 
-    def _warn_of_idle_witness(self) -> None:
+    def _warn_if_witness_redundant(self) -> None:
         """Log a warning if the number of servers is now odd, which makes the witness useless."""
         members = self._replica.members()
         witness = next((one for one in members if one.is_witness), None)
@@ -368,19 +374,19 @@ class JoinService:
                 extra={"remedy": f"run `dqlite-py member remove {witness.id:x}`"},
             )
 
-    async def _is_lost(self, member: Member) -> bool:
+    async def _is_abandoned(self, member: Member) -> bool:
         """Return whether a member that was admitted but never served does not respond to a ping.
 
         Raises ConfChangeInProgress if it was admitted so recently that it may still be starting;
         the joiner then retries.
         """
-        if await gives_sign(self._replica, member.id):
+        if await ping_member(self._replica, member.id):
             return False
-        if self._clock.now_s() - self._let_in_s.get(member.id, -math.inf) < STEADY_S:
+        if self._clock.now_s() - self._admitted_at_s.get(member.id, -math.inf) < MIN_STABLE_S:
             raise ConfChangeInProgress
         return True
 
-    async def _resume(self, member: Member, asked: JoinRequest) -> int:
+    async def _resume(self, member: Member, request: JoinRequest) -> int:
         """Return the id for a server that matches a member that has never served.
 
         A member with a name was admitted before. It may have stored entries that the leader relies
@@ -391,27 +397,29 @@ class JoinService:
         if member.name:
             await self._replica.remove_member(member.id)
             # A learner that is added without a name is not promoted automatically.
-            name = "" if member.stays_learner else asked.name
-            member_id = await self._add(asked, name)
+            name = "" if member.stays_learner else request.name
+            member_id = await self._add(request, name)
         if member.stays_learner or not member.name:
-            await self._replica.update_member(member_id, name=asked.name)
+            await self._replica.update_member(member_id, name=request.name)
         return member_id
 
-    async def _add(self, asked: JoinRequest, name: str) -> int:
+    async def _add(self, request: JoinRequest, name: str) -> int:
         added = await self._replica.add_member(
-            asked.peer_urls,
+            request.peer_urls,
             is_learner=True,
             name=name,
             token_id=self._token.id,
-            is_witness=asked.is_witness,
+            is_witness=request.is_witness,
         )
         members = {one.id for one in self._replica.members()}
-        self._let_in_s = {one: at_s for one, at_s in self._let_in_s.items() if one in members}
-        self._let_in_s[added.id] = self._clock.now_s()
+        self._admitted_at_s = {
+            one: at_s for one, at_s in self._admitted_at_s.items() if one in members
+        }
+        self._admitted_at_s[added.id] = self._clock.now_s()
         return added.id
 
 
-def _packed(
+def _pack_decision(
     member_id: int, members: list[list[Any]], refusal: str, *, retry: bool = False
 ) -> bytes:
     data: bytes = msgpack.packb([member_id, members, refusal, *([True] if retry else [])])
@@ -421,7 +429,7 @@ def _packed(
 # --- joining through the peer port ----------------------------------------------------------------
 
 
-class VisitService:
+class PeerProbeService:
     """Serves peer probes on a running member's peer port, for servers that have no data yet.
 
     Args:
@@ -436,8 +444,8 @@ class VisitService:
         self,
         replica: Replica,
         joins: JoinService,
-        token: Token,
-        origin: Origin | None,
+        token: ClusterToken,
+        origin: ClusterOrigin | None,
         *,
         by_certificate: bool,
         random_bytes: Callable[[int], bytes],
@@ -447,30 +455,30 @@ class VisitService:
         self._origin = origin
         self._random_bytes = random_bytes
         self._token = token
-        self._keys = [*map(key_of, token.accepted)]
-        if by_certificate and origin is not None and origin.by_certificate:
-            self._keys.append(CERTIFICATES)
-        replica.serve_visits(self.serve)
+        self._keys = [*map(probe_key_of, token.accepted_tokens)]
+        if by_certificate and origin is not None and origin.admits_by_certificate:
+            self._keys.append(CERTIFICATE_PROBE_KEY)
+        replica.serve_peer_probes(self.serve)
 
     async def serve(self, stream: Stream, first: bytes) -> None:
         """Serve one peer probe, whose first frame is ``first``. The peer transport calls this."""
-        await receive(stream, first, self._keys, self._random_bytes, self._answer)
+        await serve_probe(stream, first, self._keys, self._random_bytes, self._respond)
 
-    async def _answer(self, key: Key, request: list[Any]) -> list[Any]:
+    async def _respond(self, key: ProbeKey, request: list[Any]) -> list[Any]:
         # A server that authenticated by certificate needs the token, and TLS protects it in
         # transit.
-        token = self._token.text if key is CERTIFICATES else ""
+        token = self._token.text if key is CERTIFICATE_PROBE_KEY else ""
         match request:
-            case [str(wish), values] if wish == ASK:
-                return self._introduction(Newcomer.from_list(values), token)
-            case [str(wish), values] if wish == ENTER:
-                return await self._enter(Newcomer.from_list(values), token)
+            case [str(kind), values] if kind == DESCRIBE_REQUEST:
+                return self._describe_cluster(BootstrapCandidate.from_list(values), token)
+            case [str(kind), values] if kind == ADMISSION_REQUEST:
+                return await self._admit(BootstrapCandidate.from_list(values), token)
             case _:
                 raise FrameError("a visitor asks for what is not known here")
 
-    def _introduction(self, visitor: Newcomer, token: str) -> list[Any]:
+    def _describe_cluster(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
         replica, origin = self._replica, self._origin
-        has_place = origin is not None and origin.place_of(visitor.mark) is not None
+        has_place = origin is not None and origin.member_with_disk(candidate.disk_id) is not None
         return [
             "settled",
             replica.cluster_id,
@@ -481,26 +489,26 @@ class VisitService:
             token if has_place else "",
         ]
 
-    async def _enter(self, visitor: Newcomer, token: str) -> list[Any]:
-        asked = JoinRequest(visitor.name, visitor.peer_urls, visitor.client_urls)
-        answer = await self._joins.admit(asked)
-        if not answer.retry:  # the joiner logs a temporary rejection itself
+    async def _admit(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
+        request = JoinRequest(candidate.name, candidate.peer_urls, candidate.client_urls)
+        response = await self._joins.admit(request)
+        if not response.retry:  # the joiner logs a temporary rejection itself
             log.info(
                 "visitor asked to be let in",
                 extra={
-                    "visitor": visitor.name,
-                    "visitor_id": f"{answer.member_id:x}",
-                    "refusal": answer.refusal,
+                    "visitor": candidate.name,
+                    "visitor_id": f"{response.member_id:x}",
+                    "refusal": response.refusal,
                 },
             )
-        if answer.refusal:
-            return ["refused", answer.refusal, answer.retry]
-        audit.write("member.join", member_name=visitor.name, member=f"{answer.member_id:x}")
+        if response.refusal:
+            return ["refused", response.refusal, response.retry]
+        audit.log_event("member.join", member_name=candidate.name, member=f"{response.member_id:x}")
         return [
             "entered",
-            answer.cluster_id,
-            answer.member_id,
-            [plain_record(one) for one in answer.members],
+            response.cluster_id,
+            response.member_id,
+            [portable_member_record(one) for one in response.members],
             None if self._origin is None else self._origin.to_list(),
             token,
         ]
@@ -508,22 +516,22 @@ class VisitService:
 
 # --- promotion of learners by the leader ----------------------------------------------------------
 
-RETRY_S = 0.5
-GIVEN_UP_AFTER_S = 300.0  # without a reply to a ping; k3s waits as long
-STEADY_S = 5.0  # etcd also requires 5 s of connectivity before it adds a member
-SIGN_CALL = "cluster.sign-of-life"
-SIGN_TIMEOUT_S = 1.0
+PROMOTION_INTERVAL_S = 0.5
+ABANDONED_LEARNER_TIMEOUT_S = 300.0  # without a reply to a ping; k3s waits as long
+MIN_STABLE_S = 5.0  # etcd also requires 5 s of connectivity before it adds a member
+PING_PEER_CALL = "cluster.sign-of-life"
+PING_TIMEOUT_S = 1.0
 
 
-async def _give_sign(_payload: bytes) -> bytes:
+async def _handle_ping(_payload: bytes) -> bytes:
     """Reply to the leader's liveness check."""
     return b""
 
 
-async def gives_sign(replica: ReplicaPort, member_id: int) -> bool:
+async def ping_member(replica: ReplicaPort, member_id: int) -> bool:
     """Return whether a member responds on its peer port, whether or not it serves clients yet."""
     try:
-        await replica.call_member(member_id, SIGN_CALL, b"", SIGN_TIMEOUT_S)
+        await replica.call_member(member_id, PING_PEER_CALL, b"", PING_TIMEOUT_S)
     except PeerFailed:
         return True  # an earlier version replies that it does not know the call
     except (RequestRefused, OutcomeUnknown):
@@ -532,18 +540,18 @@ async def gives_sign(replica: ReplicaPort, member_id: int) -> bool:
 
 
 @dataclass(slots=True)
-class _Newcomer:
+class _LearnerState:
     """The leader's observations of a learner that is due for promotion.
 
     Times are on the event loop's clock.
     """
 
-    heard_s: float  # the last reply to a ping, or else when pinging began
-    missed_s: float = -math.inf  # the last missed ping since it first served
-    told: str = ""  # why it is not promoted yet, as last logged
+    last_seen_s: float  # the last reply to a ping, or else when pinging began
+    last_missed_s: float = -math.inf  # the last missed ping since it first served
+    logged_reason: str = ""  # why it is not promoted yet, as last logged
 
 
-class Promoter:
+class LearnerPromoter:
     """Promotes learners to voters while this member is the leader. ``run`` is its only task.
 
     - A learner that has not published its client URLs has not served yet and is not promoted,
@@ -558,21 +566,21 @@ class Promoter:
     def __init__(
         self,
         replica: ReplicaPort,
-        retry_s: float = RETRY_S,
-        given_up_after_s: float = GIVEN_UP_AFTER_S,
+        interval_s: float = PROMOTION_INTERVAL_S,
+        abandoned_after_s: float = ABANDONED_LEARNER_TIMEOUT_S,
     ) -> None:
         self._replica = replica
-        self._retry_s = retry_s
-        self._given_up_after_s = given_up_after_s
+        self._interval_s = interval_s
+        self._abandoned_after_s = abandoned_after_s
         self._leading = asyncio.Event()
-        self._newcomers: dict[int, _Newcomer] = {}
-        replica.register_call(SIGN_CALL, _give_sign)
+        self._learners: dict[int, _LearnerState] = {}
+        replica.register_call(PING_PEER_CALL, _handle_ping)
         replica.add_leadership_listener(self)
 
     def leadership_started(self, term: int) -> None:
         """Start checking learners, discarding the observations of earlier terms."""
         del term
-        self._newcomers.clear()
+        self._learners.clear()
         self._leading.set()
 
     def leadership_stopped(self) -> None:
@@ -583,45 +591,45 @@ class Promoter:
         """Check the learners periodically while this member is the leader, until cancelled."""
         while True:
             await self._leading.wait()
-            await self.promote_ready()
+            await self.promote_ready_learners()
             now_s = asyncio.get_running_loop().time()
-            await asyncio.sleep(until_next(now_s, self._retry_s))
+            await asyncio.sleep(delay_to_next_multiple(now_s, self._interval_s))
 
-    async def promote_ready(self) -> None:
+    async def promote_ready_learners(self) -> None:
         """Check each learner that is due for promotion once, and promote those that are ready."""
         now_s = asyncio.get_running_loop().time()
         learners = [m for m in self._replica.members() if m.is_learner and not m.stays_learner]
-        known = self._newcomers
-        self._newcomers = {m.id: known.get(m.id) or _Newcomer(now_s) for m in learners}
+        known = self._learners
+        self._learners = {m.id: known.get(m.id) or _LearnerState(now_s) for m in learners}
         if not learners:  # the common case
             return
         # An unresponsive learner must not delay the others.
         async with asyncio.TaskGroup() as tasks:
             for member in learners:
-                tasks.create_task(self._look_after(member, self._newcomers[member.id]))
+                tasks.create_task(self._check_learner(member, self._learners[member.id]))
 
-    async def _look_after(self, member: Member, newcomer: _Newcomer) -> None:
-        there = await gives_sign(self._replica, member.id)
+    async def _check_learner(self, member: Member, state: _LearnerState) -> None:
+        is_alive = await ping_member(self._replica, member.id)
         now_s = asyncio.get_running_loop().time()
-        if there:
-            newcomer.heard_s = now_s
-        elif has_run(member):
-            newcomer.missed_s = now_s
-        if not has_run(member) and not (member.is_witness and there):
-            waits_for = "it has not served yet" if there else "it has not come yet"
-            given_up = now_s - newcomer.heard_s >= self._given_up_after_s
-            if given_up and member.let_in:
-                await self._let_go(member)
+        if is_alive:
+            state.last_seen_s = now_s
+        elif has_served(member):
+            state.last_missed_s = now_s
+        if not has_served(member) and not (member.is_witness and is_alive):
+            blocker = "it has not served yet" if is_alive else "it has not come yet"
+            is_abandoned = now_s - state.last_seen_s >= self._abandoned_after_s
+            if is_abandoned and member.is_self_joined:
+                await self._remove_abandoned(member)
                 return
-        elif not there:
-            waits_for = "it does not answer"
-        elif now_s - newcomer.missed_s < STEADY_S:
-            waits_for = f"it was away, and has to be there for {STEADY_S:g} s"
+        elif not is_alive:
+            blocker = "it does not answer"
+        elif now_s - state.last_missed_s < MIN_STABLE_S:
+            blocker = f"it was away, and has to be there for {MIN_STABLE_S:g} s"
         else:
-            waits_for = await self._promote(member)
-        if waits_for and waits_for != newcomer.told:
-            log.info("learner does not vote yet", extra=_about(member, waits_for))
-        newcomer.told = waits_for
+            blocker = await self._promote(member)
+        if blocker and blocker != state.logged_reason:
+            log.info("learner does not vote yet", extra=_log_fields(member, blocker))
+        state.logged_reason = blocker
 
     async def _promote(self, member: Member) -> str:
         """Promote the learner. Return the reason if that fails, and an empty string otherwise."""
@@ -633,19 +641,19 @@ class Promoter:
             # Retried in the next round, by whichever member is the leader then.
             return str(error)
         log.info("learner promoted", extra={"learner": f"{member.id:x}"})
-        audit.write("member.promote", member=f"{member.id:x}")
+        audit.log_event("member.promote", member=f"{member.id:x}")
         return ""
 
-    async def _let_go(self, member: Member) -> None:
-        why = f"it was let in and gave no sign of life for {self._given_up_after_s:g} s"
+    async def _remove_abandoned(self, member: Member) -> None:
+        reason = f"it was let in and gave no sign of life for {self._abandoned_after_s:g} s"
         try:
             await self._replica.remove_member(member.id)
         except (RequestRefused, OutcomeUnknown) as error:
-            log.info("learner not removed", extra=_about(member, str(error)))
+            log.info("learner not removed", extra=_log_fields(member, str(error)))
         else:
-            log.warning("learner removed", extra=_about(member, why))
-            audit.write("member.remove", member=f"{member.id:x}")
+            log.warning("learner removed", extra=_log_fields(member, reason))
+            audit.log_event("member.remove", member=f"{member.id:x}")
 
 
-def _about(member: Member, reason: str) -> dict[str, str]:
+def _log_fields(member: Member, reason: str) -> dict[str, str]:
     return {"learner": f"{member.id:x}", "learner_name": member.name, "reason": reason}

@@ -16,13 +16,19 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
 
-from dqlite_py.cluster.join import plain_record
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.join import portable_member_record
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import MARK_FILE, MISSED_FILE, ORIGIN_FILE, DataDir, Identity
-from dqlite_py.journal.log_writer import StorageLimits
-from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.datadir import (
+    CLUSTER_ORIGIN_FILE,
+    DISK_ID_FILE,
+    MISSING_MEMBER_FILE,
+    DataDir,
+    MemberIdentity,
+)
+from dqlite_py.journal.log_writer import LogStorageLimits
+from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
@@ -32,125 +38,131 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.startup import bootstrap_manifest, joining_manifest
 from dqlite_py.seams import Disk
 
-MARK_BYTES = 16
+DISK_ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class ClusterOrigin:
     """The record of how a cluster was created. It is identical on all members that have it."""
 
     cluster_id: int
     members: tuple[Member, ...]  # the founding members, all voters, ordered by id
-    marks: Mapping[int, bytes] = field(default_factory=dict)  # by member id
-    by_certificate: bool = False  # a certificate of the peer CA can replace the token
+    disk_ids: Mapping[int, bytes] = field(default_factory=dict)  # by member id
+    admits_by_certificate: bool = False  # a certificate of the peer CA can replace the token
 
-    def place_of(self, mark: bytes) -> Member | None:
+    def member_with_disk(self, disk_id: bytes) -> Member | None:
         """Return the founding member that had this disk id, or None."""
-        return next((one for one in self.members if self.marks.get(one.id) == mark), None)
+        return next((one for one in self.members if self.disk_ids.get(one.id) == disk_id), None)
 
     def to_list(self) -> list[Any]:
         """Return the record as plain values for msgpack or JSON."""
-        marks = [[f"{one:x}", mark.hex()] for one, mark in sorted(self.marks.items())]
-        members = [plain_record(one) for one in self.members]
-        return [self.cluster_id, members, marks, self.by_certificate]
+        disk_ids = [[f"{one:x}", disk_id.hex()] for one, disk_id in sorted(self.disk_ids.items())]
+        members = [portable_member_record(one) for one in self.members]
+        return [self.cluster_id, members, disk_ids, self.admits_by_certificate]
 
     @classmethod
-    def from_list(cls, values: list[Any]) -> Origin:
+    def from_list(cls, values: list[Any]) -> ClusterOrigin:
         """Inverse of ``to_list``. Raises ValueError or TypeError for malformed input."""
-        cluster_id, members, marks, by_certificate = values
+        cluster_id, members, disk_ids, by_certificate = values
         return cls(
             int(cluster_id),
             tuple(unpack_member(one) for one in members),
-            {int(one, 16): bytes.fromhex(mark) for one, mark in marks},
+            {int(one, 16): bytes.fromhex(disk_id) for one, disk_id in disk_ids},
             bool(by_certificate),
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Missed:
+class MissingMember:
     """A member that a cluster expects at this server's address, but whose data is not here."""
 
     cluster_id: int
     member_id: int
-    others: tuple[tuple[str, ...], ...] = ()  # peer URLs of the authenticated members that dialled
+    dialer_urls: tuple[
+        tuple[str, ...], ...
+    ] = ()  # peer URLs of the authenticated members that dialled
 
 
-def ensure_mark(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> bytes:
+def ensure_disk_id(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> bytes:
     """Return this data directory's random disk id, creating it if necessary.
 
     The id is durable on return.
     """
-    found = datadir.load_document(MARK_FILE)
-    if found is not None:
-        return bytes(_read(datadir, MARK_FILE, lambda: bytes.fromhex(found["mark"])))
-    mark = random_bytes(MARK_BYTES)
-    datadir.store_document(MARK_FILE, {"mark": mark.hex()})
-    return mark
+    document = datadir.load_state_file(DISK_ID_FILE)
+    if document is not None:
+        return bytes(
+            _parse_document(datadir, DISK_ID_FILE, lambda: bytes.fromhex(document["mark"]))
+        )
+    disk_id = random_bytes(DISK_ID_BYTES)
+    datadir.store_state_file(DISK_ID_FILE, {"mark": disk_id.hex()})
+    return disk_id
 
 
-def load_origin(datadir: DataDir) -> Origin | None:
+def load_origin(datadir: DataDir) -> ClusterOrigin | None:
     """Return the record of how this member's cluster was created, or None.
 
     Raises CorruptFile or DiskFailed.
     """
-    found = datadir.load_document(ORIGIN_FILE)
-    if found is None:
+    document = datadir.load_state_file(CLUSTER_ORIGIN_FILE)
+    if document is None:
         return None
-    origin: Origin = _read(datadir, ORIGIN_FILE, lambda: Origin.from_list(found["origin"]))
+    origin: ClusterOrigin = _parse_document(
+        datadir, CLUSTER_ORIGIN_FILE, lambda: ClusterOrigin.from_list(document["origin"])
+    )
     return origin
 
 
-def store_origin(datadir: DataDir, origin: Origin | None) -> None:
+def store_origin(datadir: DataDir, origin: ClusterOrigin | None) -> None:
     """Store ``origin`` durably, or remove the stored record if ``origin`` is None."""
     if origin is None:
-        datadir.remove_document(ORIGIN_FILE)
+        datadir.remove_state_file(CLUSTER_ORIGIN_FILE)
     else:
-        datadir.store_document(ORIGIN_FILE, {"origin": origin.to_list()})
+        datadir.store_state_file(CLUSTER_ORIGIN_FILE, {"origin": origin.to_list()})
 
 
-def load_missed(datadir: DataDir) -> Missed | None:
+def load_missing_member(datadir: DataDir) -> MissingMember | None:
     """Return the record that keeps this server from creating a cluster, or None."""
-    found = datadir.load_document(MISSED_FILE)
-    if found is None:
+    document = datadir.load_state_file(MISSING_MEMBER_FILE)
+    if document is None:
         return None
-    missed: Missed = _read(
+    missing: MissingMember = _parse_document(
         datadir,
-        MISSED_FILE,
-        lambda: Missed(
-            int(found["cluster_id"], 16),
-            int(found["member_id"], 16),
-            tuple(tuple(urls) for urls in found["others"]),
+        MISSING_MEMBER_FILE,
+        lambda: MissingMember(
+            int(document["cluster_id"], 16),
+            int(document["member_id"], 16),
+            tuple(tuple(urls) for urls in document["others"]),
         ),
     )
-    return missed
+    return missing
 
 
-def store_missed(datadir: DataDir, missed: Missed) -> None:
+def store_missing_member(datadir: DataDir, missing: MissingMember) -> None:
     """Durably record that an existing cluster expects a member at this server's address."""
     fields = {
-        "cluster_id": f"{missed.cluster_id:x}",
-        "member_id": f"{missed.member_id:x}",
-        "others": missed.others,
+        "cluster_id": f"{missing.cluster_id:x}",
+        "member_id": f"{missing.member_id:x}",
+        "others": missing.dialer_urls,
     }
-    datadir.store_document(MISSED_FILE, fields)
+    datadir.store_state_file(MISSING_MEMBER_FILE, fields)
 
 
-def forget_the_way(datadir: DataDir) -> None:
+def remove_bootstrap_files(datadir: DataDir) -> None:
     """Remove the files that only a server without data needs, now that this server is a member.
 
     Ordering: call this before the member runs, because a disk that has been used must never pass
     for an empty one.
     """
-    for name in (MARK_FILE, MISSED_FILE):
-        datadir.remove_document(name)
+    for name in (DISK_ID_FILE, MISSING_MEMBER_FILE):
+        datadir.remove_state_file(name)
 
 
-def is_known(datadir: DataDir) -> bool:
+def has_bootstrap_files(datadir: DataDir) -> bool:
     """Return whether the data directory has a bootstrap file that must survive a failed start."""
-    return any(datadir.has_document(name) for name in (MARK_FILE, MISSED_FILE))
+    return any(datadir.has_state_file(name) for name in (DISK_ID_FILE, MISSING_MEMBER_FILE))
 
 
-def _read(datadir: DataDir, name: str, parse: Callable[[], Any]) -> Any:
+def _parse_document(datadir: DataDir, name: str, parse: Callable[[], Any]) -> Any:
     try:
         return parse()
     except (ValueError, KeyError, TypeError) as error:
@@ -159,16 +171,16 @@ def _read(datadir: DataDir, name: str, parse: Callable[[], Any]) -> Any:
 
 # --- the initial state ----------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
-class Beginning:
+class InitialState:
     """Everything that a server without data must store to become a member."""
 
-    identity: Identity
-    manifest: Manifest
-    token: Token
-    origin: Origin | None  # None if the existing members do not have it
+    identity: MemberIdentity
+    manifest: LogManifest
+    token: ClusterToken
+    origin: ClusterOrigin | None  # None if the existing members do not have it
 
 
-def founding_member(own: Member, origin: Origin, token: Token) -> Beginning:
+def founder_state(own: Member, origin: ClusterOrigin, token: ClusterToken) -> InitialState:
     """Return the initial state of a founding member.
 
     All founding members start from the same manifest.
@@ -181,26 +193,31 @@ def founding_member(own: Member, origin: Origin, token: Token) -> Beginning:
         conf_state=ConfState(voters=tuple(one.id for one in members)),
         payload=catalogs.encode(catalog),
     )
-    return Beginning(Identity(origin.cluster_id, own.id, own.name), manifest, token, origin)
+    return InitialState(
+        MemberIdentity(origin.cluster_id, own.id, own.name), manifest, token, origin
+    )
 
 
-def joining_member(
-    identity: Identity, members: Sequence[Member], token: Token, origin: Origin | None = None
-) -> Beginning:
+def joiner_state(
+    identity: MemberIdentity,
+    members: Sequence[Member],
+    token: ClusterToken,
+    origin: ClusterOrigin | None = None,
+) -> InitialState:
     """Return an admitted member's initial state, which has only the members' addresses."""
     manifest = joining_manifest(identity.cluster_id, tuple(members))
-    return Beginning(identity, manifest, token, origin)
+    return InitialState(identity, manifest, token, origin)
 
 
-def store(
-    datadir: DataDir, disk: Disk, beginning: Beginning, limits: StorageLimits | None = None
+def store_initial_state(
+    datadir: DataDir, disk: Disk, state: InitialState, limits: LogStorageLimits | None = None
 ) -> None:
     """Write a new member's initial state to its data directory. Blocks, and raises DiskFailed.
 
     Ordering: everything else is durable before the identity, so that an interrupted start begins
     again from scratch. The disk id is removed last, before the member runs.
     """
-    manifest = beginning.manifest
+    manifest = state.manifest
     try:
         disk.rmtree(datadir.raft_path)  # left over from an interrupted start
         disk.rmtree(datadir.databases_path)
@@ -209,7 +226,7 @@ def store(
         raise DiskFailed(path=datadir.path, detail=str(error)) from error
     manifests.store(disk, datadir.path, manifest)
     RaftStorage.open(disk, datadir.raft_path, manifest, limits).close()
-    datadir.store_token(beginning.token.text)
-    store_origin(datadir, beginning.origin)
-    datadir.store_identity(beginning.identity)
-    forget_the_way(datadir)
+    datadir.store_token(state.token.text)
+    store_origin(datadir, state.origin)
+    datadir.store_identity(state.identity)
+    remove_bootstrap_files(datadir)

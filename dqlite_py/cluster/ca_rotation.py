@@ -24,48 +24,48 @@ from typing import Final
 from cryptography import x509
 
 from dqlite_py.cluster import ca_status, signing
-from dqlite_py.cluster.ca_names import CA_KEY_FILES, CLIENT, PEER, SERVER
-from dqlite_py.cluster.ca_status import ListedMember, MemberStatus
+from dqlite_py.cluster.ca_names import CA_KEY_FILES, CLIENT_PAIR, PEER_PAIR, SERVER_PAIR
+from dqlite_py.cluster.ca_status import ListedMember, MemberCaStatus
 from dqlite_py.cluster.certificates import CertificateDirectory, machine_profiles
-from dqlite_py.cluster.enrollment import EnrollmentFailed, Failure
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.records import dataclass
 
-TRUST, REISSUE, FINISH = STEPS = ("trust", "reissue", "finish")
+TRUST_STEP, REISSUE_STEP, FINISH_STEP = ROTATION_STEPS = ("trust", "reissue", "finish")
 CONFLICT_ATTEMPTS: Final = 8
 CONFLICT_BACKOFF_S: Final = 0.5
-REMEDIES: Final = {
-    Failure.UNREACHABLE: "start it, or run `dqlite-py member remove {name}` if it is lost",
-    Failure.UNSUPPORTED: "upgrade every member with install.sh first",
-    Failure.WRONG_TOKEN: "complete `dqlite-py token rotate` on every member and restart it",
-    Failure.REFUSED: "run install.sh again on {name}",
+REMEDY_BY_FAILURE: Final = {
+    EnrollmentFailure.UNREACHABLE: "start it, or run `dqlite-py member remove {name}` if it is lost",
+    EnrollmentFailure.UNSUPPORTED: "upgrade every member with install.sh first",
+    EnrollmentFailure.WRONG_TOKEN: "complete `dqlite-py token rotate` on every member and restart it",
+    EnrollmentFailure.REFUSED: "run install.sh again on {name}",
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Survey:
+class CaSurvey:
     """The CA status of every member, or the error from querying it, by member name."""
 
-    statuses: dict[str, MemberStatus]
+    statuses: dict[str, MemberCaStatus]
     failures: dict[str, EnrollmentFailed]
 
-    def names(self, condition: Callable[[MemberStatus], bool]) -> str:
+    def names_where(self, condition: Callable[[MemberCaStatus], bool]) -> str:
         """Return the names of the members whose status meets ``condition``."""
         return ", ".join(sorted(name for name, each in self.statuses.items() if condition(each)))
 
-    def servers_with(self, ca: x509.Certificate) -> list[str]:
+    def servers_with_key(self, ca: x509.Certificate) -> list[str]:
         """Return the URLs of the servers that have the key of ``ca``."""
         statuses = self.statuses.values()
         return [status.url for status in statuses if ca in status.cas and not status.is_witness]
 
 
-def survey(urls: Sequence[str], token: Token) -> Survey:
+def survey_members(urls: Sequence[str], token: ClusterToken) -> CaSurvey:
     """Query every member that any member lists, starting at ``urls``. Raises EnrollmentFailed."""
-    listed = ca_status.first_result(urls, partial(_query_member, token=token)).members
-    result, asked = Survey({}, {}), set[int]()
-    while new := {member.id: member for member in listed if member.id not in asked}:
-        asked.update(new)
+    listed = ca_status.try_urls(urls, partial(_query_member, token=token)).members
+    result, queried = CaSurvey({}, {}), set[int]()
+    while new := {member.id: member for member in listed if member.id not in queried}:
+        queried.update(new)
         with ThreadPoolExecutor(len(new)) as pool:
             outcomes = list(pool.map(partial(_query_listed, token), new.values()))
         for member, outcome in zip(new.values(), outcomes, strict=True):
@@ -79,25 +79,29 @@ def survey(urls: Sequence[str], token: Token) -> Survey:
     return result
 
 
-def _query_member(url: str, token: Token, member_id: int = 0) -> MemberStatus:
-    status = ca_status.query(url, token)
+def _query_member(url: str, token: ClusterToken, member_id: int = 0) -> MemberCaStatus:
+    status = ca_status.query_ca_status(url, token)
     if not status.member_id or member_id not in (0, status.member_id):
-        raise EnrollmentFailed(url, Failure.UNREACHABLE, "the member is not running there")
+        raise EnrollmentFailed(
+            url, EnrollmentFailure.UNREACHABLE, "the member is not running there"
+        )
     if not status.cas:
-        raise EnrollmentFailed(url, Failure.REFUSED, "the server cannot read its certificates")
+        raise EnrollmentFailed(
+            url, EnrollmentFailure.REFUSED, "the server cannot read its certificates"
+        )
     return status
 
 
-def _query_listed(token: Token, member: ListedMember) -> MemberStatus | EnrollmentFailed:
+def _query_listed(token: ClusterToken, member: ListedMember) -> MemberCaStatus | EnrollmentFailed:
     try:
-        return ca_status.first_result(
+        return ca_status.try_urls(
             member.urls, partial(_query_member, token=token, member_id=member.id)
         )
     except EnrollmentFailed as error:
         return error
 
 
-class Rotation:
+class CaRotation:
     """Runs the steps of a CA rotation on one machine. Each step returns the survey that allowed it.
 
     The caller holds the directory's lock. A step raises StartRefused or EnrollmentFailed if it is
@@ -105,14 +109,19 @@ class Rotation:
     """
 
     def __init__(
-        self, directory: CertificateDirectory, token: Token, urls: Sequence[str], *, witness: bool
+        self,
+        directory: CertificateDirectory,
+        token: ClusterToken,
+        urls: Sequence[str],
+        *,
+        witness: bool,
     ) -> None:
         self._directory = directory
         self._token = token
         self._urls = urls
         self._witness = witness
 
-    def trust(self) -> Survey:
+    def trust_new_ca(self) -> CaSurvey:
         """Trust the new CA as well: fetch it from a member, or create it if no member has one.
 
         Two machines may create one at the same time. Each surveys again after writing, so at least
@@ -120,28 +129,30 @@ class Rotation:
         """
         directory = self._directory
         for _ in range(CONFLICT_ATTEMPTS):
-            members = self._survey(tolerated=Failure.UNREACHABLE)
+            members = self._survey(tolerated=EnrollmentFailure.UNREACHABLE)
             proposed = _new_cas(members)
-            if len(directory.cas()) == 1 and len(proposed) <= 1:
+            if len(directory.trusted_cas()) == 1 and len(proposed) <= 1:
                 self._add_ca(members, proposed)
-                members = self._survey(tolerated=Failure.UNREACHABLE)
-            own = directory.cas()[1:]
-            if own and (_new_cas(members) <= {*own} or directory.is_issued_by(PEER, own[0])):
+                members = self._survey(tolerated=EnrollmentFailure.UNREACHABLE)
+            own = directory.trusted_cas()[1:]
+            if own and (_new_cas(members) <= {*own} or directory.is_issued_by(PEER_PAIR, own[0])):
                 return members
             if own:
                 directory.drop_new_ca()
             time.sleep(random.uniform(0, CONFLICT_BACKOFF_S))  # noqa: S311 - jitter
         raise StartRefused(
             reason="members have created different new CAs; run `dqlite-py certificate rotate-ca "
-            f"trust` again on {members.names(lambda each: len(each.cas) > 1)}, and then here"
+            f"trust` again on {members.names_where(lambda each: len(each.cas) > 1)}, and then here"
         )
 
-    def _add_ca(self, members: Survey, proposed: set[x509.Certificate]) -> None:
-        (current,) = self._directory.cas()
-        if names := members.names(lambda each: each.cas[0] != current and current in each.cas):
-            raise _not_yet("the previous rotation is unfinished", FINISH, names)
-        if names := members.names(lambda each: current not in each.cas):
-            raise _foreign(names)
+    def _add_ca(self, members: CaSurvey, proposed: set[x509.Certificate]) -> None:
+        (current,) = self._directory.trusted_cas()
+        if names := members.names_where(
+            lambda each: each.cas[0] != current and current in each.cas
+        ):
+            raise _step_missing_error("the previous rotation is unfinished", FINISH_STEP, names)
+        if names := members.names_where(lambda each: current not in each.cas):
+            raise _untrusted_error(names)
         if self._witness and not proposed:
             raise StartRefused(reason="a witness cannot create a CA; run this on a server first")
         if not proposed:
@@ -149,60 +160,70 @@ class Rotation:
             self._directory.add_ca(created.certificate, created.key)
             return
         (new,) = proposed
-        servers = members.servers_with(new)
-        keys = [None] if self._witness else ca_status.fetch_keys(servers, self._token, [new])
+        servers = members.servers_with_key(new)
+        keys = (
+            [None] if self._witness else ca_status.fetch_keys_from_any(servers, self._token, [new])
+        )
         self._directory.add_ca(new, keys[0])
 
-    def reissue(self) -> Survey:
+    def reissue_certificates(self) -> CaSurvey:
         """Replace this machine's certificates and their keys by ones of the new CA."""
         directory, members = self._directory, self._survey()
-        if len(directory.cas()) == 1:
+        if len(directory.trusted_cas()) == 1:
             raise StartRefused(
                 reason="no rotation is in progress on this machine; start one with "
                 "`dqlite-py certificate rotate-ca trust`"
             )
-        new = directory.cas()[-1]
-        if names := members.names(lambda each: new not in each.cas):
-            raise _not_yet("not every member trusts the new CA", TRUST, names)
+        new = directory.trusted_cas()[-1]
+        if names := members.names_where(lambda each: new not in each.cas):
+            raise _step_missing_error("not every member trusts the new CA", TRUST_STEP, names)
         if self._witness:
-            sign = ca_status.remote_signer(members.servers_with(new), self._token, new)
+            sign = ca_status.remote_signer(members.servers_with_key(new), self._token, new)
         else:
-            sign = directory.ca(new).sign
+            sign = directory.load_ca(new).sign
         profiles = {
-            name: replace(profile, hosts=directory.hosts(name) or profile.hosts)
+            name: replace(profile, hosts=directory.certificate_hosts(name) or profile.hosts)
             for name, profile in machine_profiles((), witness=self._witness).items()
         }
-        if not profiles[SERVER].hosts or not profiles[PEER].hosts:
+        if not profiles[SERVER_PAIR].hosts or not profiles[PEER_PAIR].hosts:
             raise StartRefused(
-                reason=f"a certificate in {directory.folder} is damaged; run install.sh again"
+                reason=f"a certificate in {directory.root} is damaged; run install.sh again"
             )
-        directory.renew(profiles, new, sign)
+        directory.renew_pairs(profiles, new, sign)
         return members
 
-    def finish(self) -> Survey:
+    def finish(self) -> CaSurvey:
         """Stop trusting the old CA, and delete its key."""
         directory, members = self._directory, self._survey()
-        new = directory.cas()[-1]
-        if len(directory.cas()) == 1 and members.names(lambda each: each.cas[-1] != new):
-            raise _not_yet("this machine does not trust the new CA", TRUST, "this machine")
-        if names := members.names(lambda each: each.cas[-1] != new or not each.uses_newest_ca):
-            raise _not_yet("not every member uses the new CA", REISSUE, names)
+        new = directory.trusted_cas()[-1]
+        if len(directory.trusted_cas()) == 1 and members.names_where(
+            lambda each: each.cas[-1] != new
+        ):
+            raise _step_missing_error(
+                "this machine does not trust the new CA", TRUST_STEP, "this machine"
+            )
+        if names := members.names_where(
+            lambda each: each.cas[-1] != new or not each.uses_newest_ca
+        ):
+            raise _step_missing_error("not every member uses the new CA", REISSUE_STEP, names)
         own = machine_profiles((), witness=self._witness)
         if not all(directory.is_issued_by(name, new) for name in own):
-            raise _not_yet("this machine does not use the new CA", REISSUE, "this machine")
-        if len(directory.cas()) > 1:
+            raise _step_missing_error(
+                "this machine does not use the new CA", REISSUE_STEP, "this machine"
+            )
+        if len(directory.trusted_cas()) > 1:
             if self._witness:  # earlier releases gave a witness these files
-                directory.remove(*CA_KEY_FILES, f"{CLIENT}.crt", f"{CLIENT}.key")
+                directory.remove(*CA_KEY_FILES, f"{CLIENT_PAIR}.crt", f"{CLIENT_PAIR}.key")
             directory.drop_old_ca()
         return members
 
-    def _survey(self, tolerated: Failure | None = None) -> Survey:
-        members = survey(self._urls, self._token)
+    def _survey(self, tolerated: EnrollmentFailure | None = None) -> CaSurvey:
+        members = survey_members(self._urls, self._token)
         for name, error in members.failures.items():
             if error.failure is not tolerated:
-                remedy = REMEDIES[error.failure].format(name=name)
+                remedy = REMEDY_BY_FAILURE[error.failure].format(name=name)
                 raise StartRefused(reason=f"cannot check {name} ({error}); {remedy}")
-        if names := members.names(lambda each: each.accepts_former_token):
+        if names := members.names_where(lambda each: each.accepts_former_token):
             raise StartRefused(
                 reason=f"the former token is still accepted by {names}; run `dqlite-py token "
                 "forget` there and restart the server first"
@@ -212,18 +233,18 @@ class Rotation:
         return members
 
 
-def _new_cas(members: Survey) -> set[x509.Certificate]:
-    statuses: Iterable[MemberStatus] = members.statuses.values()
+def _new_cas(members: CaSurvey) -> set[x509.Certificate]:
+    statuses: Iterable[MemberCaStatus] = members.statuses.values()
     return {ca for status in statuses for ca in status.cas[1:]}
 
 
-def _not_yet(problem: str, step: str, names: str) -> StartRefused:
+def _step_missing_error(problem: str, step: str, names: str) -> StartRefused:
     return StartRefused(
         reason=f"{problem}; first run `dqlite-py certificate rotate-ca {step}` on {names}"
     )
 
 
-def _foreign(names: str) -> StartRefused:
+def _untrusted_error(names: str) -> StartRefused:
     return StartRefused(
         reason=f"the CA of this machine is not trusted by {names}. If a machine has missed a "
         "rotation, remove its member and install it again with an empty data directory"

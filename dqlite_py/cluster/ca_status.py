@@ -8,10 +8,10 @@ from typing import TypeVar
 from cryptography import x509
 
 from dqlite_py.cluster import enrollment, key_transfer
-from dqlite_py.cluster.certificates import Sign
-from dqlite_py.cluster.enrollment import EnrollmentFailed, Failure
+from dqlite_py.cluster.certificates import CertificateSigner
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
 from dqlite_py.cluster.signing import PrivateKey
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.records import dataclass
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ class ListedMember:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberStatus:
+class MemberCaStatus:
     """A member's enrollment status: its CAs, its token state and its member list."""
 
     url: str
@@ -40,9 +40,9 @@ class MemberStatus:
     members: tuple[ListedMember, ...]
 
 
-def query(url: str, token: Token) -> MemberStatus:
+def query_ca_status(url: str, token: ClusterToken) -> MemberCaStatus:
     """Return the status of the member at a client or peer URL. Raises EnrollmentFailed."""
-    status = enrollment.call(url, token, enrollment.STATUS)
+    status = enrollment.send_request(url, token, enrollment.STATUS_REQUEST)
     members = [
         ListedMember(
             member["id"],
@@ -51,7 +51,7 @@ def query(url: str, token: Token) -> MemberStatus:
         )
         for member in status["members"]
     ]
-    return MemberStatus(
+    return MemberCaStatus(
         url,
         status["member_id"],
         status["is_witness"],
@@ -63,7 +63,7 @@ def query(url: str, token: Token) -> MemberStatus:
     )
 
 
-def first_result(urls: Iterable[str], request: Callable[[str], T]) -> T:
+def try_urls(urls: Iterable[str], request: Callable[[str], T]) -> T:
     """Call ``request`` with each URL in turn, and return the first successful result.
 
     If all fail, raises the EnrollmentFailed of a URL that responded, or else that of the first URL.
@@ -75,22 +75,26 @@ def first_result(urls: Iterable[str], request: Callable[[str], T]) -> T:
         except EnrollmentFailed as error:
             failures.append(error)
     if not failures:
-        raise EnrollmentFailed("the cluster", Failure.UNREACHABLE, "no server can be asked")
-    raise min(failures, key=lambda error: error.failure is Failure.UNREACHABLE)
+        raise EnrollmentFailed(
+            "the cluster", EnrollmentFailure.UNREACHABLE, "no server can be asked"
+        )
+    raise min(failures, key=lambda error: error.failure is EnrollmentFailure.UNREACHABLE)
 
 
-def fetch_keys(
-    urls: Sequence[str], token: Token, cas: Sequence[x509.Certificate]
+def fetch_keys_from_any(
+    urls: Sequence[str], token: ClusterToken, cas: Sequence[x509.Certificate]
 ) -> list[PrivateKey]:
     """Return the keys of ``cas`` from the first server that has them. Raises EnrollmentFailed."""
-    return first_result(urls, lambda url: key_transfer.fetch_ca_keys(url, token, cas))
+    return try_urls(urls, lambda url: key_transfer.fetch_ca_keys(url, token, cas))
 
 
-def remote_signer(urls: Sequence[str], token: Token, ca: x509.Certificate) -> Sign:
+def remote_signer(
+    urls: Sequence[str], token: ClusterToken, ca: x509.Certificate
+) -> CertificateSigner:
     """Return a function that gets a witness's certificate signed by a server.
 
     That function raises EnrollmentFailed.
     """
-    return lambda profile, key: first_result(
+    return lambda profile, key: try_urls(
         urls, lambda url: key_transfer.fetch_witness_certificate(url, token, ca, profile, key)
     )

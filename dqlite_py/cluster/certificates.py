@@ -15,18 +15,31 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from dqlite_py.cluster import signing
-from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CLIENT, PEER, SERVER, is_managed
-from dqlite_py.cluster.signing import Ca, PrivateKey, Profile, is_signed_by, to_pem
-from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, Token
+from dqlite_py.cluster.ca_names import (
+    CA_FILE,
+    CA_KEY_FILES,
+    CLIENT_PAIR,
+    PEER_PAIR,
+    SERVER_PAIR,
+    is_managed,
+)
+from dqlite_py.cluster.signing import (
+    CertificateAuthority,
+    CertificateProfile,
+    PrivateKey,
+    is_signed_by,
+    to_pem,
+)
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import TOKEN_FILE
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls.self_signed import key_pem, replace_files, subject_names
 
-PAIRS = (SERVER, PEER, CLIENT)
-RENEW_BEFORE = timedelta(days=365)
+KEY_PAIR_NAMES = (SERVER_PAIR, PEER_PAIR, CLIENT_PAIR)
+RENEW_BEFORE_EXPIRY = timedelta(days=365)
 
-Sign = Callable[[Profile, ec.EllipticCurvePublicKey], x509.Certificate]
+CertificateSigner = Callable[[CertificateProfile, ec.EllipticCurvePublicKey], x509.Certificate]
 
 
 def write_certificates(folder: str, secret: str, hosts: Sequence[str]) -> list[str]:
@@ -40,16 +53,16 @@ def write_certificates(folder: str, secret: str, hosts: Sequence[str]) -> list[s
     short, StartRefused if the CA's files are unusable, and OSError.
     """
     directory = CertificateDirectory(folder)
-    if not directory.has(CA_FILE):
-        token = Token.parse(secret)
-        require_long(token)
-        ca = signing.derived_ca(token) if directory.has(TOKEN_FILE) else signing.random_ca()
+    if not directory.has_file(CA_FILE):
+        token = ClusterToken.parse(secret)
+        require_long_token(token)
+        ca = signing.derived_ca(token) if directory.has_file(TOKEN_FILE) else signing.random_ca()
         directory.store_cas([ca.certificate], [ca.key])
-    ca = directory.ca(directory.issuer())
-    return directory.renew(machine_profiles(hosts, witness=False), ca.certificate, ca.sign)
+    ca = directory.load_ca(directory.current_issuer())
+    return directory.renew_pairs(machine_profiles(hosts, witness=False), ca.certificate, ca.sign)
 
 
-def require_long(token: Token) -> None:
+def require_long_token(token: ClusterToken) -> None:
     """Raise InvalidSetting if the token is too short to protect a CA's key."""
     if len(token.text) < CA_TOKEN_MIN_LENGTH:
         raise InvalidSetting(
@@ -59,15 +72,15 @@ def require_long(token: Token) -> None:
         )
 
 
-def machine_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, Profile]:
+def machine_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, CertificateProfile]:
     """Return the certificate profiles that a server or a witness needs, by key pair name."""
     if witness:
-        return dict.fromkeys((SERVER, PEER), signing.witness_profile(hosts))
+        return dict.fromkeys((SERVER_PAIR, PEER_PAIR), signing.witness_profile(hosts))
     return {
         # First, so that a machine whose server and peer pairs are new has a new client pair too.
-        CLIENT: Profile(CLIENT, (CLIENT,)),
-        SERVER: Profile(SERVER, tuple(hosts), serves=True),
-        PEER: Profile(PEER, tuple(hosts), serves=True),
+        CLIENT_PAIR: CertificateProfile(CLIENT_PAIR, (CLIENT_PAIR,)),
+        SERVER_PAIR: CertificateProfile(SERVER_PAIR, tuple(hosts), allows_server_auth=True),
+        PEER_PAIR: CertificateProfile(PEER_PAIR, tuple(hosts), allows_server_auth=True),
     }
 
 
@@ -79,14 +92,14 @@ class CertificateDirectory:
     """
 
     def __init__(self, folder: str, owner_uid: int | None = None) -> None:
-        self.folder = folder
+        self.root = folder
         self._owner_uid = owner_uid
 
     def path(self, name: str) -> str:
         """Return the path of a file in the directory."""
-        return os.path.join(self.folder, name)
+        return os.path.join(self.root, name)
 
-    def has(self, name: str) -> bool:
+    def has_file(self, name: str) -> bool:
         """Return whether the directory contains a file with this name."""
         return os.path.exists(self.path(name))
 
@@ -98,12 +111,12 @@ class CertificateDirectory:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Lock the directory against other writers, and complete any interrupted write."""
-        descriptor = os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY)
         try:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                reason = f"another command is changing the certificates in {self.folder}; retry"
+                reason = f"another command is changing the certificates in {self.root}; retry"
                 raise StartRefused(reason=reason) from None
             self._recover()
             yield
@@ -111,17 +124,17 @@ class CertificateDirectory:
             os.close(descriptor)
 
     def _recover(self) -> None:
-        for name in PAIRS:
+        for name in KEY_PAIR_NAMES:
             key, staged = self._key(f"{name}.key"), self.certificate(f"{name}.crt.tmp")
             if key is not None and staged is not None and staged.public_key() == key.public_key():
                 self._rename(f"{name}.crt.tmp", f"{name}.crt")
-        if self.is_managed and len(self.cas()) == 1 and self.has(CA_KEY_FILES[1]):
+        if self.is_managed and len(self.trusted_cas()) == 1 and self.has_file(CA_KEY_FILES[1]):
             key = self._key(CA_KEY_FILES[1])
-            if key is not None and key.public_key() == self.cas()[0].public_key():
+            if key is not None and key.public_key() == self.trusted_cas()[0].public_key():
                 self._rename(CA_KEY_FILES[1], CA_KEY_FILES[0])
 
     # --- CAs ----------------------------------------------------------------------------------
-    def cas(self) -> list[x509.Certificate]:
+    def trusted_cas(self) -> list[x509.Certificate]:
         """Return the trusted CAs, the oldest first. Raises StartRefused."""
         try:
             with open(self.path(CA_FILE), "rb") as file:
@@ -129,24 +142,27 @@ class CertificateDirectory:
         except (OSError, ValueError) as error:
             raise StartRefused(reason=f"cannot read {self.path(CA_FILE)}: {error}") from None
 
-    def issuer(self) -> x509.Certificate:
+    def current_issuer(self) -> x509.Certificate:
         """Return the trusted CA that signed the peer certificate, or else the oldest."""
-        return next((ca for ca in self.cas() if self.is_issued_by(PEER, ca)), self.cas()[0])
+        return next(
+            (ca for ca in self.trusted_cas() if self.is_issued_by(PEER_PAIR, ca)),
+            self.trusted_cas()[0],
+        )
 
-    def key_of(self, ca: x509.Certificate) -> PrivateKey | None:
+    def ca_key(self, ca: x509.Certificate) -> PrivateKey | None:
         """Return the key of a CA, or None if it is missing or unreadable."""
         keys = filter(None, map(self._key, CA_KEY_FILES))
         return next((key for key in keys if key.public_key() == ca.public_key()), None)
 
-    def ca(self, certificate: x509.Certificate) -> Ca:
+    def load_ca(self, certificate: x509.Certificate) -> CertificateAuthority:
         """Return a CA with its key; raise StartRefused if the key is not here."""
-        key = self.key_of(certificate)
+        key = self.ca_key(certificate)
         if key is None:
-            path = self.path(CA_KEY_FILES[self.cas()[1:] == [certificate]])
+            path = self.path(CA_KEY_FILES[self.trusted_cas()[1:] == [certificate]])
             raise StartRefused(
                 reason=f"{path} is missing, unreadable, or not the key of {self.path(CA_FILE)}"
             )
-        return Ca(certificate, key)
+        return CertificateAuthority(certificate, key)
 
     def store_cas(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
         """Trust exactly ``cas``.
@@ -160,16 +176,16 @@ class CertificateDirectory:
     def add_ca(self, ca: x509.Certificate, key: PrivateKey | None) -> None:
         """Trust ``ca`` in addition to the oldest CA, and store its key if one is given."""
         files = {} if key is None else {CA_KEY_FILES[1]: key_pem(key)}
-        self._write({**files, CA_FILE: to_pem(self.cas()[0], ca)})
+        self._write({**files, CA_FILE: to_pem(self.trusted_cas()[0], ca)})
 
     def drop_new_ca(self) -> None:
         """Stop trusting the CA that `add_ca` added, and delete its key."""
-        self._write({CA_FILE: to_pem(self.cas()[0])})
+        self._write({CA_FILE: to_pem(self.trusted_cas()[0])})
         self.remove(CA_KEY_FILES[1])
 
     def drop_old_ca(self) -> None:
         """Trust only the newest CA, and delete the key of the other."""
-        self._write({CA_FILE: to_pem(self.cas()[-1])})
+        self._write({CA_FILE: to_pem(self.trusted_cas()[-1])})
         self._recover()
 
     # --- pairs --------------------------------------------------------------------------------
@@ -186,7 +202,7 @@ class CertificateDirectory:
         certificate = self.certificate(f"{name}.crt")
         return certificate is not None and is_signed_by(certificate, ca)
 
-    def hosts(self, name: str) -> tuple[str, ...]:
+    def certificate_hosts(self, name: str) -> tuple[str, ...]:
         """Return the host names and addresses in a key pair's certificate; empty if it has none."""
         certificate = self.certificate(f"{name}.crt")
         for extension in () if certificate is None else certificate.extensions:
@@ -194,7 +210,12 @@ class CertificateDirectory:
                 return tuple(str(host.value) for host in extension.value)
         return ()
 
-    def renew(self, profiles: Mapping[str, Profile], ca: x509.Certificate, sign: Sign) -> list[str]:
+    def renew_pairs(
+        self,
+        profiles: Mapping[str, CertificateProfile],
+        ca: x509.Certificate,
+        sign: CertificateSigner,
+    ) -> list[str]:
         """Replace each key pair that ``ca`` did not sign, lacks a host or expires in a year.
 
         Every new certificate has a new key. Returns the names of the replaced pairs.
@@ -204,16 +225,16 @@ class CertificateDirectory:
             key = signing.new_key()
             certificate = sign(profiles[name], key.public_key())
             self._write({f"{name}.key": key_pem(key), f"{name}.crt": to_pem(certificate)})
-        return [name for name in PAIRS if name in renewed]
+        return [name for name in KEY_PAIR_NAMES if name in renewed]
 
-    def _is_current(self, name: str, profile: Profile, ca: x509.Certificate) -> bool:
+    def _is_current(self, name: str, profile: CertificateProfile, ca: x509.Certificate) -> bool:
         certificate, key = self.certificate(f"{name}.crt"), self._key(f"{name}.key")
         if certificate is None or key is None or key.public_key() != certificate.public_key():
             return False
         return (
             is_signed_by(certificate, ca)
-            and {*subject_names(profile.hosts)} <= {*subject_names(self.hosts(name))}
-            and datetime.now(UTC) + RENEW_BEFORE < certificate.not_valid_after_utc
+            and {*subject_names(profile.hosts)} <= {*subject_names(self.certificate_hosts(name))}
+            and datetime.now(UTC) + RENEW_BEFORE_EXPIRY < certificate.not_valid_after_utc
         )
 
     # --- files --------------------------------------------------------------------------------
@@ -222,11 +243,11 @@ class CertificateDirectory:
         for name in names:
             with suppress(FileNotFoundError):
                 os.unlink(self.path(name))
-        OsDisk().sync_dir(self.folder)
+        OsDisk().sync_dir(self.root)
 
     def _rename(self, name: str, new_name: str) -> None:
         os.rename(self.path(name), self.path(new_name))
-        OsDisk().sync_dir(self.folder)
+        OsDisk().sync_dir(self.root)
 
     def _key(self, name: str) -> PrivateKey | None:
         try:
@@ -245,7 +266,7 @@ class CertificateDirectory:
             before = os.stat(path)
             owner, mode = (before.st_uid, before.st_gid), S_IMODE(before.st_mode)
         else:
-            is_for_server = name != CA_FILE and not name.startswith(CLIENT)
+            is_for_server = name != CA_FILE and not name.startswith(CLIENT_PAIR)
             owner = (self._server_uid() if is_for_server else -1, -1)
             mode = 0o644 if name == CA_FILE else 0o600
         if os.geteuid() == 0:
@@ -255,4 +276,8 @@ class CertificateDirectory:
     def _server_uid(self) -> int:
         if self._owner_uid is not None:
             return self._owner_uid
-        return os.stat(self.path(f"{PEER}.key")).st_uid if self.has(f"{PEER}.key") else -1
+        return (
+            os.stat(self.path(f"{PEER_PAIR}.key")).st_uid
+            if self.has_file(f"{PEER_PAIR}.key")
+            else -1
+        )

@@ -20,24 +20,29 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import Any, Final
 
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.records import dataclass
-from dqlite_py.system.listening import why_not
+from dqlite_py.system.listening import describe_socket_error
 
-PREFIX: Final = b"dqlite-py enrollment 1\n"
+ENROLLMENT_MAGIC: Final = b"dqlite-py enrollment 1\n"
 MAX_BODY_BYTES: Final = 64 << 10
-TIMEOUT_S: Final = 5.0
+ENROLLMENT_TIMEOUT_S: Final = 5.0
 _LENGTH_BYTES: Final = 4
 _MAC_BYTES: Final = 32
-_HEADER_BYTES: Final = len(PREFIX) + _LENGTH_BYTES + _MAC_BYTES
+_HEADER_BYTES: Final = len(ENROLLMENT_MAGIC) + _LENGTH_BYTES + _MAC_BYTES
 _REQUEST_LABEL: Final = b"dqlite-py enrollment 1: request"
 _RESPONSE_LABEL: Final = b"dqlite-py enrollment 1: response"
 
-STATUS, CA_KEYS, SIGN_WITNESS, AUDIT = "status", "ca-keys", "sign-witness", "audit"
+STATUS_REQUEST, CA_KEYS_REQUEST, SIGN_WITNESS_REQUEST, AUDIT_REQUEST = (
+    "status",
+    "ca-keys",
+    "sign-witness",
+    "audit",
+)
 
 
-class Failure(Enum):
+class EnrollmentFailure(Enum):
     """The reason why an enrollment request failed."""
 
     UNREACHABLE = "unreachable"
@@ -49,14 +54,14 @@ class Failure(Enum):
 class EnrollmentFailed(Exception):
     """An enrollment request failed. The message names the URL and the cause."""
 
-    def __init__(self, url: str, failure: Failure, detail: str) -> None:
+    def __init__(self, url: str, failure: EnrollmentFailure, detail: str) -> None:
         super().__init__(f"{url}: {detail}")
         self.url = url
         self.failure = failure
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class EnrollmentFrame:
     """One enrollment message with its HMAC, which has not been verified."""
 
     mac: bytes
@@ -64,19 +69,23 @@ class Frame:
 
     def encode(self) -> bytes:
         """Return the bytes to send."""
-        return PREFIX + len(self.body).to_bytes(_LENGTH_BYTES, "big") + self.mac + self.body
+        return (
+            ENROLLMENT_MAGIC + len(self.body).to_bytes(_LENGTH_BYTES, "big") + self.mac + self.body
+        )
 
     @classmethod
-    def decode(cls, received: bytes) -> Frame | None:
+    def decode(cls, received: bytes) -> EnrollmentFrame | None:
         """Parse a message; return None if it is incomplete.
 
         Raises ValueError if the bytes are not a message.
         """
-        if not PREFIX.startswith(received[: len(PREFIX)]):
+        if not ENROLLMENT_MAGIC.startswith(received[: len(ENROLLMENT_MAGIC)]):
             raise ValueError("not an enrollment message")
         if len(received) < _HEADER_BYTES:
             return None
-        length = int.from_bytes(received[len(PREFIX) : len(PREFIX) + _LENGTH_BYTES], "big")
+        length = int.from_bytes(
+            received[len(ENROLLMENT_MAGIC) : len(ENROLLMENT_MAGIC) + _LENGTH_BYTES], "big"
+        )
         if length > MAX_BODY_BYTES:
             raise ValueError("the enrollment message is too long")
         body = received[_HEADER_BYTES : _HEADER_BYTES + length]
@@ -84,32 +93,34 @@ class Frame:
         return cls(mac, body) if len(body) == length else None
 
 
-REJECTION: Final = Frame(bytes(_MAC_BYTES), b"")
+REJECTION_FRAME: Final = EnrollmentFrame(bytes(_MAC_BYTES), b"")
 """The response to a request that does not prove the token."""
 
 
-def request_frame(token: Token, fields: Mapping[str, Any]) -> Frame:
+def request_frame(token: ClusterToken, fields: Mapping[str, Any]) -> EnrollmentFrame:
     """Return an authenticated request frame with ``fields`` and a new nonce."""
     body = json.dumps({**fields, "nonce": secrets.token_hex(32)}).encode()
-    return Frame(_mac(token, _REQUEST_LABEL, body), body)
+    return EnrollmentFrame(_mac(token, _REQUEST_LABEL, body), body)
 
 
-def is_authentic(token: Token, request: Frame) -> bool:
+def is_authentic(token: ClusterToken, request: EnrollmentFrame) -> bool:
     """Return whether a request's HMAC proves that its sender knows the token."""
     return hmac.compare_digest(request.mac, _mac(token, _REQUEST_LABEL, request.body))
 
 
-def response_frame(token: Token, request: Frame, fields: Mapping[str, Any]) -> Frame:
+def response_frame(
+    token: ClusterToken, request: EnrollmentFrame, fields: Mapping[str, Any]
+) -> EnrollmentFrame:
     """Return a response frame with ``fields``, whose HMAC binds it to ``request``."""
     body = json.dumps(fields).encode()
-    return Frame(_mac(token, _RESPONSE_LABEL + request.mac, body), body)
+    return EnrollmentFrame(_mac(token, _RESPONSE_LABEL + request.mac, body), body)
 
 
-def _mac(token: Token, label: bytes, body: bytes) -> bytes:
+def _mac(token: ClusterToken, label: bytes, body: bytes) -> bytes:
     return hmac.digest(token.key, label + body, "sha256")
 
 
-def call(url: str, token: Token, kind: str, **fields: Any) -> dict[str, Any]:
+def send_request(url: str, token: ClusterToken, kind: str, **fields: Any) -> dict[str, Any]:
     """Send a request to a client or peer URL and return the verified response. Blocks.
 
     Raises EnrollmentFailed.
@@ -118,31 +129,35 @@ def call(url: str, token: Token, kind: str, **fields: Any) -> dict[str, Any]:
     response = _exchange(url, request)
     expected = _mac(token, _RESPONSE_LABEL + request.mac, response.body)
     if not hmac.compare_digest(response.mac, expected):
-        raise EnrollmentFailed(url, Failure.WRONG_TOKEN, "the server does not accept this token")
+        raise EnrollmentFailed(
+            url, EnrollmentFailure.WRONG_TOKEN, "the server does not accept this token"
+        )
     result: dict[str, Any] = json.loads(response.body)
     if "error" in result:
-        raise EnrollmentFailed(url, Failure.REFUSED, result["error"])
+        raise EnrollmentFailed(url, EnrollmentFailure.REFUSED, result["error"])
     return result
 
 
-def _exchange(url: str, request: Frame) -> Frame:
+def _exchange(url: str, request: EnrollmentFrame) -> EnrollmentFrame:
     endpoint = Endpoint.parse("server", url)
     unsupported = EnrollmentFailed(
         url,
-        Failure.UNSUPPORTED,
+        EnrollmentFailure.UNSUPPORTED,
         "the server runs an earlier release, or does not use the certificates of install.sh",
     )
-    if not endpoint.secure or endpoint.is_unix:
+    if not endpoint.uses_tls or endpoint.is_unix:
         raise unsupported
     try:
-        connection = socket.create_connection((endpoint.host, endpoint.port), TIMEOUT_S)
+        connection = socket.create_connection((endpoint.host, endpoint.port), ENROLLMENT_TIMEOUT_S)
     except OSError as error:
-        raise EnrollmentFailed(url, Failure.UNREACHABLE, why_not(error) or "no response") from None
+        raise EnrollmentFailed(
+            url, EnrollmentFailure.UNREACHABLE, describe_socket_error(error) or "no response"
+        ) from None
     received = b""
     try:
         with connection:
             connection.sendall(request.encode())
-            while (response := Frame.decode(received)) is None:
+            while (response := EnrollmentFrame.decode(received)) is None:
                 chunk = connection.recv(MAX_BODY_BYTES)
                 if not chunk:
                     raise unsupported
@@ -150,5 +165,7 @@ def _exchange(url: str, request: Frame) -> Frame:
     except (ValueError, ConnectionError):
         raise unsupported from None
     except OSError as error:
-        raise EnrollmentFailed(url, Failure.UNREACHABLE, why_not(error) or "no response") from None
+        raise EnrollmentFailed(
+            url, EnrollmentFailure.UNREACHABLE, describe_socket_error(error) or "no response"
+        ) from None
     return response

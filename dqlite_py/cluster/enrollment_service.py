@@ -9,13 +9,19 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from dqlite_py.cluster import enrollment
-from dqlite_py.cluster.ca_names import CA_FILE, PEER, PENDING_FILE, SERVER, is_managed
-from dqlite_py.cluster.enrollment import REJECTION, Frame
-from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, Token
+from dqlite_py.cluster.ca_names import (
+    CA_FILE,
+    CERTIFICATES_PENDING_FILE,
+    PEER_PAIR,
+    SERVER_PAIR,
+    is_managed,
+)
+from dqlite_py.cluster.enrollment import REJECTION_FRAME, EnrollmentFrame
+from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
-from dqlite_py.system.audit import WINDOW_S, AuditLog, Outcome
+from dqlite_py.system.audit import RATE_LIMIT_WINDOW_S, AuditLog, AuditOutcome
 from dqlite_py.system.tls import der, pem
 
 # Commands that run on the server's machine report these events, with these fields, to its audit
@@ -27,7 +33,7 @@ REPORTED_EVENTS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class MemberView:
+class RunningMemberInfo:
     """A running member's identity, member list and authentication state."""
 
     cluster_id: int
@@ -45,15 +51,15 @@ class EnrollmentService:
     before each response, so that the response describes the certificates that are in use.
     """
 
-    prefix = enrollment.PREFIX
+    prefix = enrollment.ENROLLMENT_MAGIC
 
-    def __init__(self, folder: str) -> None:
-        self._folder = folder
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
         self._audit = AuditLog()
         self._window_started_s = time.monotonic()
-        self.token: Token | None = None
-        self.view: MemberView | None = None
-        self.refreshers: list[Callable[[], None]] = []
+        self.token: ClusterToken | None = None
+        self.member_info: RunningMemberInfo | None = None
+        self.refresh_callbacks: list[Callable[[], None]] = []
 
     @classmethod
     def for_ca_files(cls, *paths: str) -> EnrollmentService | None:
@@ -65,23 +71,23 @@ class EnrollmentService:
 
     def end_audit_window(self) -> None:
         """Renew the audit log's rate limit if its window has passed; call this periodically."""
-        if time.monotonic() - self._window_started_s >= WINDOW_S:
+        if time.monotonic() - self._window_started_s >= RATE_LIMIT_WINDOW_S:
             self._window_started_s = time.monotonic()
             self._audit.end_window()
 
     def respond(self, received: bytes) -> bytes | None:
         """Return the response to a request, or None while the request is incomplete."""
         try:
-            request = Frame.decode(received)
+            request = EnrollmentFrame.decode(received)
         except ValueError:
-            request = REJECTION
+            request = REJECTION_FRAME
         if request is None:
             return None
         token = self.token
         if token is None or not enrollment.is_authentic(token, request):
-            self._audit.record("certificate.enroll", Outcome.DENIED)
-            return REJECTION.encode()
-        for refresh in self.refreshers:
+            self._audit.record("certificate.enroll", AuditOutcome.DENIED)
+            return REJECTION_FRAME.encode()
+        for refresh in self.refresh_callbacks:
             refresh()
         try:
             fields = self._serve(token, json.loads(request.body))
@@ -91,12 +97,12 @@ class EnrollmentService:
             fields = {"error": f"the server cannot serve the request: {error!r}"}
         return enrollment.response_frame(token, request, fields).encode()
 
-    def _serve(self, token: Token, request: Mapping[str, Any]) -> Mapping[str, Any]:
-        if os.path.exists(f"{self._folder}/{PENDING_FILE}"):
+    def _serve(self, token: ClusterToken, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        if os.path.exists(f"{self._directory}/{CERTIFICATES_PENDING_FILE}"):
             raise StartRefused(reason="the server does not have the cluster's CA yet")
-        if request["kind"] == enrollment.STATUS:
+        if request["kind"] == enrollment.STATUS_REQUEST:
             return self._status(token)
-        if request["kind"] == enrollment.AUDIT:
+        if request["kind"] == enrollment.AUDIT_REQUEST:
             fields: dict[str, Any] = {
                 name: str(request[name]) for name in REPORTED_EVENTS[request["event"]]
             }
@@ -107,44 +113,52 @@ class EnrollmentService:
                 reason=f"the cluster's token has fewer than {CA_TOKEN_MIN_LENGTH} characters, too "
                 "few to protect the CA's key; replace it with `dqlite-py token rotate`"
             )
-        if not is_managed(f"{self._folder}/{CA_FILE}"):
-            raise StartRefused(reason=f"{self._folder}/{CA_FILE} is not a CA of install.sh")
+        if not is_managed(f"{self._directory}/{CA_FILE}"):
+            raise StartRefused(reason=f"{self._directory}/{CA_FILE} is not a CA of install.sh")
         return self._use_ca_key(token, request)
 
-    def _use_ca_key(self, token: Token, request: Mapping[str, Any]) -> Mapping[str, str]:
+    def _use_ca_key(self, token: ClusterToken, request: Mapping[str, Any]) -> Mapping[str, str]:
         from dqlite_py.cluster import key_transfer  # `cryptography` takes 9 MB of memory
 
-        if request["kind"] == enrollment.CA_KEYS:
-            response = key_transfer.seal_ca_keys(self._folder, token, request)
+        if request["kind"] == enrollment.CA_KEYS_REQUEST:
+            response = key_transfer.seal_ca_keys(self._directory, token, request)
             self._audit.record("certificate.send-ca-key", is_change=True)
-        elif request["kind"] == enrollment.SIGN_WITNESS:
-            response = key_transfer.sign_witness(self._folder, request)
+        elif request["kind"] == enrollment.SIGN_WITNESS_REQUEST:
+            response = key_transfer.sign_witness_certificate(self._directory, request)
             hosts, serial = ",".join(request["hosts"]), response["serial"]
             self._audit.record("certificate.sign", is_change=True, hosts=hosts, serial=serial)
         else:
             raise StartRefused(reason=f"the request {request['kind']!r} is unknown; upgrade")
         return response
 
-    def _status(self, token: Token) -> dict[str, Any]:
-        view = self.view
+    def _status(self, token: ClusterToken) -> dict[str, Any]:
+        member_info = self.member_info
         status: dict[str, Any] = {
             "accepts_former_token": token.former is not None,
-            "cluster_id": 0 if view is None else view.cluster_id,
-            "member_id": 0 if view is None else view.member_id,
-            "members": [_describe(member) for member in (view.members() if view else ())],
-            "is_witness": view is not None and view.authenticates_certificates is None,
+            "cluster_id": 0 if member_info is None else member_info.cluster_id,
+            "member_id": 0 if member_info is None else member_info.member_id,
+            "members": [
+                _describe(member) for member in (member_info.members() if member_info else ())
+            ],
+            "is_witness": member_info is not None
+            and member_info.authenticates_certificates is None,
             "authenticates_certificates": bool(
-                view and view.authenticates_certificates and view.authenticates_certificates()
+                member_info
+                and member_info.authenticates_certificates
+                and member_info.authenticates_certificates()
             ),
         }
         try:
-            cas = pem.certificates(f"{self._folder}/{CA_FILE}")
-            own = [pem.certificates(f"{self._folder}/{name}.crt")[0] for name in (SERVER, PEER)]
+            cas = pem.read_certificates(f"{self._directory}/{CA_FILE}")
+            own = [
+                pem.read_certificates(f"{self._directory}/{name}.crt")[0]
+                for name in (SERVER_PAIR, PEER_PAIR)
+            ]
         except ValueError:  # the installer needs the member list to replace deleted files
             return {**status, "cas": "", "uses_newest_ca": False}
         newest = der.read_certificate(cas[-1].der).subject
         uses_newest = all(der.read_certificate(block.der).issuer == newest for block in own)
-        return {**status, "cas": pem.joined(cas).decode(), "uses_newest_ca": uses_newest}
+        return {**status, "cas": pem.join_blocks(cas).decode(), "uses_newest_ca": uses_newest}
 
 
 def _describe(member: Member) -> dict[str, Any]:

@@ -19,21 +19,31 @@ from typing import Any
 
 from dqlite_py.cluster import ids
 from dqlite_py.cluster.beginning import (
-    Beginning,
-    Missed,
-    Origin,
-    ensure_mark,
-    founding_member,
-    joining_member,
-    load_missed,
-    store_missed,
+    ClusterOrigin,
+    InitialState,
+    MissingMember,
+    ensure_disk_id,
+    founder_state,
+    joiner_state,
+    load_missing_member,
+    store_missing_member,
 )
 from dqlite_py.cluster.ca_names import is_witness_certificate
-from dqlite_py.cluster.gathering import Gathering, Newcomer, Proof, Roster
+from dqlite_py.cluster.gathering import (
+    BootstrapCandidate,
+    BootstrapCredential,
+    BootstrapRoster,
+    ClusterBootstrap,
+)
 from dqlite_py.cluster.join import JoinRequest
-from dqlite_py.cluster.joiner import enrollment_status, join, require_accepted, require_fit
-from dqlite_py.cluster.tokens import Token
-from dqlite_py.cluster.visits import FIRST_FRAME_BYTES
+from dqlite_py.cluster.joiner import (
+    fetch_enrollment_status,
+    join_cluster,
+    require_peers_accept_certificate,
+    require_usable_peer_certificate,
+)
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.cluster.visits import MAX_FIRST_FRAME_BYTES
 from dqlite_py.config import (
     DEFAULT_PEER_URLS,
     Endpoint,
@@ -44,17 +54,17 @@ from dqlite_py.config import (
 )
 from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused
-from dqlite_py.journal.datadir import MISSED_FILE, DataDir, Identity
+from dqlite_py.journal.datadir import MISSING_MEMBER_FILE, DataDir, MemberIdentity
 from dqlite_py.peers.contract import PeerIdentity
-from dqlite_py.peers.frames import decode_body, read_body
-from dqlite_py.peers.handshake import MAGIC, Handshaker
-from dqlite_py.peers.outbound import address_of
+from dqlite_py.peers.frames import decode_frame_body, read_frame_body
+from dqlite_py.peers.handshake import HANDSHAKE_MAGIC, Handshaker
+from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.replica.contract import Member
 from dqlite_py.seams import Network, Random, Stream
 from dqlite_py.system.network import NetworkTls, TcpNetwork
 from dqlite_py.system.tls.contexts import TlsFiles
 
-WAY_BACK_S = 15.0  # the same as the timeout of a join with --server
+REJOIN_TIMEOUT_S = 15.0  # the same as the timeout of a join with --server
 
 
 class StartMode(Enum):
@@ -63,11 +73,11 @@ class StartMode(Enum):
     RESUME = "resume"  # the data directory already belongs to a cluster
     CLUSTER_INIT = "cluster-init"
     JOIN = "join"
-    GATHER = "gather"  # together with the other servers of --initial-cluster
-    SINGLE = "single"
+    BOOTSTRAP = "gather"  # together with the other servers of --initial-cluster
+    STANDALONE = "single"
 
 
-def start_mode(has_identity: bool, join: JoinConfig) -> StartMode:
+def choose_start_mode(has_identity: bool, join: JoinConfig) -> StartMode:
     """Return the start mode, given the flags and whether the data directory has an identity.
 
     Raises StartRefused if --server is given without a token, or if the server must join an existing
@@ -87,13 +97,13 @@ def start_mode(has_identity: bool, join: JoinConfig) -> StartMode:
             "`dqlite-py token` on a member prints the token"
         )
     if len(join.initial_cluster) > 1:
-        return StartMode.GATHER
-    if join.must_exist:
+        return StartMode.BOOTSTRAP
+    if join.requires_existing_cluster:
         raise StartRefused(
             reason="--initial-cluster-state=existing without a member to ask: name the members in "
             "--initial-cluster, or join with --server URL --token TOKEN"
         )
-    return StartMode.CLUSTER_INIT if join.cluster_init else StartMode.SINGLE
+    return StartMode.CLUSTER_INIT if join.cluster_init else StartMode.STANDALONE
 
 
 def ignored_settings(mode: StartMode, join: JoinConfig) -> tuple[str, ...]:
@@ -129,113 +139,131 @@ class FirstStart:
     ) -> None:
         self._config = config
         self._datadir = datadir
-        self._peers = peers
-        self._joining = joining
-        self._authority = authority
+        self._peer_tls = peers
+        self._join_tls = joining
+        self._ca_bundle = authority
         self._network = TcpNetwork(peers, reuse_port=config.serving.reuse_port)
 
-    async def begin(self, mode: StartMode) -> Beginning:
+    async def obtain_initial_state(self, mode: StartMode) -> InitialState:
         """Create or join a cluster, and return the initial state for the caller to store.
 
         This method itself writes only the bootstrap files.
         """
         if mode is StartMode.JOIN:
             return await self._join()
-        if mode is StartMode.GATHER:
-            return await self._gather()
-        return await self._found()
+        if mode is StartMode.BOOTSTRAP:
+            return await self._bootstrap()
+        return await self._create_cluster()
 
-    def _is_proven(self, *more_urls: str) -> bool:
+    def _has_mutual_tls(self, *more_urls: str) -> bool:
         """Return whether mutual TLS protects this server's peer URLs and ``more_urls``."""
         own = self._config.member
         urls = (*own.listen_peer_urls, *own.advertise_peer_urls, *more_urls)
-        return proven_by_certificate(self._config.security.peer, urls)
+        return has_mutual_peer_tls(self._config.security.peer, urls)
 
-    async def _found(self) -> Beginning:
-        beginning = found(self._config, secrets.token_bytes, by_certificate=self._is_proven())
-        _require_own_pin(beginning.token, self._authority)
-        given = beginning.token if self._config.join.token else None
-        missed, seen_now = load_missed(self._datadir), False
-        if missed is None:
+    async def _create_cluster(self) -> InitialState:
+        state = create_single_member_cluster(
+            self._config, secrets.token_bytes, by_certificate=self._has_mutual_tls()
+        )
+        _require_matching_ca_pin(state.token, self._ca_bundle)
+        given = state.token if self._config.join.token else None
+        missing, seen_now = load_missing_member(self._datadir), False
+        if missing is None:
             own = self._config.member
-            seconds = lookout_s(own.advertise_peer_urls)
-            missed = await look_out(
-                self._network, own.listen_peer_urls, seconds, self._proof(given), SystemRandom()
+            seconds = dial_wait_s(own.advertise_peer_urls)
+            missing = await detect_existing_cluster(
+                self._network,
+                own.listen_peer_urls,
+                seconds,
+                self._credential(given),
+                SystemRandom(),
             )
-            if missed is None:
-                return beginning
+            if missing is None:
+                return state
             # Persist this, because the dials stop once the operator has removed that member.
-            store_missed(self._datadir, missed)
+            store_missing_member(self._datadir, missing)
             seen_now = True
-        return await self._come_back(missed, given, seen_now=seen_now)
+        return await self._rejoin(missing, given, seen_now=seen_now)
 
-    async def _come_back(self, missed: Missed, given: Token | None, *, seen_now: bool) -> Beginning:
+    async def _rejoin(
+        self, missing: MissingMember, given: ClusterToken | None, *, seen_now: bool
+    ) -> InitialState:
         """Rejoin the cluster that expects a member at this address, or raise StartRefused."""
         own = self._config.member
-        proof = self._proof(given, *(url for urls in missed.others for url in urls))
-        if missed.others and proof is not None:
+        credential = self._credential(given, *(url for urls in missing.dialer_urls for url in urls))
+        if missing.dialer_urls and credential is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(WAY_BACK_S):
-                    roster = way_back(missed, own.name, own.advertise_peer_urls)
-                    return await self._gather_with(roster, proof)
-        note = f"{self._datadir.path}/{MISSED_FILE}"
-        raise StartRefused(reason=missed_line(missed, note, seen_now=seen_now))
+                async with asyncio.timeout(REJOIN_TIMEOUT_S):
+                    roster = rejoin_roster(missing, own.name, own.advertise_peer_urls)
+                    return await self._bootstrap_with(roster, credential)
+        path = f"{self._datadir.path}/{MISSING_MEMBER_FILE}"
+        raise StartRefused(reason=missing_member_message(missing, path, seen_now=seen_now))
 
-    def _proof(self, given: Token | None, *more_urls: str) -> Proof | None:
+    def _credential(
+        self, given: ClusterToken | None, *more_urls: str
+    ) -> BootstrapCredential | None:
         """Return the probe credential: ``--token``, else the peer certificate, else None."""
         if given is not None:
-            return Proof(given)
-        return Proof(None) if self._is_proven(*more_urls) else None
+            return BootstrapCredential(given)
+        return BootstrapCredential(None) if self._has_mutual_tls(*more_urls) else None
 
-    async def _gather(self) -> Beginning:
+    async def _bootstrap(self) -> InitialState:
         join = self._config.join
-        given = Token.parse(join.token) if join.token else None
-        proof = self._proof(given, *(url for _, urls in join.initial_cluster for url in urls))
-        return await self._gather_with(*whom_to_gather_with(self._config, proof))
+        given = ClusterToken.parse(join.token) if join.token else None
+        credential = self._credential(
+            given, *(url for _, urls in join.initial_cluster for url in urls)
+        )
+        return await self._bootstrap_with(*bootstrap_roster(self._config, credential))
 
-    async def _gather_with(self, roster: Roster, proof: Proof) -> Beginning:
+    async def _bootstrap_with(
+        self, roster: BootstrapRoster, credential: BootstrapCredential
+    ) -> InitialState:
         own = self._config.member
-        require_fit(self._config.security.peer, own.advertise_peer_urls)
-        newcomer = Newcomer(
+        require_usable_peer_certificate(self._config.security.peer, own.advertise_peer_urls)
+        candidate = BootstrapCandidate(
             own.name,
             own.advertise_peer_urls,
             () if self._config.join.witness else own.advertise_client_urls,
-            ensure_mark(self._datadir, secrets.token_bytes),
+            ensure_disk_id(self._datadir, secrets.token_bytes),
             roster.digest,
         )
-        gathering = Gathering(
-            newcomer, roster, proof, self._network, own.listen_peer_urls, secrets.token_bytes
+        bootstrap = ClusterBootstrap(
+            candidate, roster, credential, self._network, own.listen_peer_urls, secrets.token_bytes
         )
-        return await gathering.run()
+        return await bootstrap.run()
 
-    async def _join(self) -> Beginning:
+    async def _join(self) -> InitialState:
         config, own, peer = self._config, self._config.member, self._config.security.peer
-        token = Token.parse(config.join.token)
+        token = ClusterToken.parse(config.join.token)
         _require_reachable(own, config.join)
-        require_fit(peer, own.advertise_peer_urls)
+        require_usable_peer_certificate(peer, own.advertise_peer_urls)
         if config.join.witness and (status := await self._status_for_witness(token)):
-            return await self._enter_as_witness(status, token)
+            return await self._join_as_witness(status, token)
         client_urls = () if config.join.witness else own.advertise_client_urls
         request = JoinRequest(own.name, own.advertise_peer_urls, client_urls)
-        dialling = None if self._peers is None else self._peers.dialling
-        answer = await join(
+        dialling = None if self._peer_tls is None else self._peer_tls.client_context
+        response = await join_cluster(
             config.join.server,
             token,
             request,
             secrets.token_bytes,
-            own=self._joining,
-            meet=lambda member_urls: require_accepted(member_urls, peer, dialling),
+            own=self._join_tls,
+            check_peers=lambda member_urls: require_peers_accept_certificate(
+                member_urls, peer, dialling
+            ),
         )
-        identity = Identity(answer.cluster_id, answer.member_id, own.name)
-        return joining_member(identity, answer.members, token)
+        identity = MemberIdentity(response.cluster_id, response.member_id, own.name)
+        return joiner_state(identity, response.members, token)
 
-    async def _status_for_witness(self, token: Token) -> Mapping[str, Any] | None:
+    async def _status_for_witness(self, token: ClusterToken) -> Mapping[str, Any] | None:
         """Return a server's enrollment status if client ports refuse this witness's certificate."""
-        if not is_witness_certificate(self._joining.certificate):
+        if not is_witness_certificate(self._join_tls.certificate):
             return None
-        return await enrollment_status(self._config.join.server, token, WAY_BACK_S)
+        return await fetch_enrollment_status(self._config.join.server, token, REJOIN_TIMEOUT_S)
 
-    async def _enter_as_witness(self, status: Mapping[str, Any], token: Token) -> Beginning:
+    async def _join_as_witness(
+        self, status: Mapping[str, Any], token: ClusterToken
+    ) -> InitialState:
         """Join through the peer ports of the members that ``status`` lists."""
         own = self._config.member
         others = [
@@ -243,12 +271,14 @@ class FirstStart:
             for member in status["members"]
             if member["client_urls"]
         ]
-        roster = Roster(((own.name, own.advertise_peer_urls), *others), "", founds=False)
+        roster = BootstrapRoster(
+            ((own.name, own.advertise_peer_urls), *others), "", may_create_cluster=False
+        )
         try:
-            async with asyncio.timeout(2 * WAY_BACK_S):
-                return await self._gather_with(roster, Proof(token))
+            async with asyncio.timeout(2 * REJOIN_TIMEOUT_S):
+                return await self._bootstrap_with(roster, BootstrapCredential(token))
         except TimeoutError:
-            reason = f"the cluster did not admit this witness within {2 * WAY_BACK_S:g} s"
+            reason = f"the cluster did not admit this witness within {2 * REJOIN_TIMEOUT_S:g} s"
             raise StartRefused(reason=f"{reason}; the warnings above give the cause") from None
 
 
@@ -263,18 +293,18 @@ def _require_reachable(own: MemberConfig, join: JoinConfig) -> None:
         )
 
 
-def _require_own_pin(token: Token, authority: bytes) -> None:
+def _require_matching_ca_pin(token: ClusterToken, authority: bytes) -> None:
     """Refuse to create a cluster with a token that pins another CA: no server could join."""
-    if token.authority_sha256 and hashlib.sha256(authority).hexdigest() != token.authority_sha256:
+    if token.ca_sha256 and hashlib.sha256(authority).hexdigest() != token.ca_sha256:
         raise StartRefused(
             reason="the token pins a certificate authority that is not this server's; found the "
             "cluster with the short form, the part after the last colon"
         )
 
 
-def found(
+def create_single_member_cluster(
     config: ServerConfig, random_bytes: Callable[[int], bytes], *, by_certificate: bool = False
-) -> Beginning:
+) -> InitialState:
     """Return the initial state of a new cluster whose only member is this server, as a voter.
 
     The member id follows etcd's rule. The cluster id is random, so that two clusters are never
@@ -283,72 +313,80 @@ def found(
     bad ``--token``, or for an ``--initial-cluster`` that does not match this server.
     """
     own = config.member
-    if wrong := _not_listed(own, config.join):
+    if wrong := _initial_cluster_mismatch(own, config.join):
         as_it_is = "it must have this server as --name and --initial-advertise-peer-urls say"
         raise InvalidSetting(setting="initial-cluster", reason=f"{wrong}; {as_it_is}")
     given = config.join.token
-    token = Token.parse(given) if given else Token.generate(random_bytes)
-    member_id = ids.member_id(own.advertise_peer_urls, config.join.cluster_token)
+    token = ClusterToken.parse(given) if given else ClusterToken.generate(random_bytes)
+    member_id = ids.derive_member_id(own.advertise_peer_urls, config.join.cluster_token)
     member = Member(member_id, own.name, own.advertise_peer_urls, own.advertise_client_urls, False)
     cluster_id = ids.new_cluster_id(random_bytes)
-    origin = Origin(cluster_id, (member,), by_certificate=by_certificate and not given)
-    return founding_member(member, origin, token)
+    origin = ClusterOrigin(
+        cluster_id, (member,), admits_by_certificate=by_certificate and not given
+    )
+    return founder_state(member, origin, token)
 
 
-def whom_to_gather_with(config: ServerConfig, proof: Proof | None) -> tuple[Roster, Proof]:
+def bootstrap_roster(
+    config: ServerConfig, credential: BootstrapCredential | None
+) -> tuple[BootstrapRoster, BootstrapCredential]:
     """Return the validated roster of ``--initial-cluster``, and the credential to use.
 
     Raises StartRefused if the list does not match this server's name and peer URLs, or if there is
     no credential.
     """
     join = config.join
-    if wrong := _not_listed(config.member, join):
+    if wrong := _initial_cluster_mismatch(config.member, join):
         raise StartRefused(
             reason=f"--initial-cluster {wrong}; it must have every server as it is, or start one "
             "with --cluster-init and the others with --server URL --token TOKEN"
         )
-    listed = Roster(join.initial_cluster, join.cluster_token, not join.must_exist)
-    listed.check()
-    if proof is None and join.must_exist:
+    listed = BootstrapRoster(
+        join.initial_cluster, join.cluster_token, not join.requires_existing_cluster
+    )
+    listed.validate()
+    if credential is None and join.requires_existing_cluster:
         raise StartRefused(
             reason="the members of --initial-cluster have nothing to know this server by: give it "
             "the cluster's --token, which `dqlite-py token --data-dir DIR` prints on a member's "
             "machine, or certificates by --peer-cert-file, --peer-key-file and "
             "--peer-trusted-ca-file if the cluster was founded with them"
         )
-    if proof is None:
+    if credential is None:
         raise StartRefused(
             reason="the servers of --initial-cluster have nothing to know each other by: give all "
             "the same --token (`dqlite-py token --generate` makes one), or certificates by "
             "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file with https:// peer URLs; "
             "or start one with --cluster-init and the others with --server URL --token TOKEN"
         )
-    return listed, proof
+    return listed, credential
 
 
-def proven_by_certificate(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
+def has_mutual_peer_tls(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
     """Return whether TLS authenticates both sides of a peer connection at all of ``peer_urls``.
 
     That requires a configured certificate and CA file. A self-signed certificate proves nothing,
     and anyone can get a certificate from the system's CAs.
     """
     endpoints = [Endpoint.parse("peer-urls", url) for url in peer_urls]
-    return side.has_pair and bool(side.trusted_ca_file) and all(one.secure for one in endpoints)
+    return (
+        side.has_key_pair and bool(side.trusted_ca_file) and all(one.uses_tls for one in endpoints)
+    )
 
 
-def missed_line(missed: Missed, note: str, *, seen_now: bool) -> str:
+def missing_member_message(missing: MissingMember, path: str, *, seen_now: bool) -> str:
     """Return the message on why this server does not create a cluster, and what to do."""
-    member, cluster = f"{missed.member_id:x}", f"{missed.cluster_id:x}"
+    member, cluster = f"{missing.member_id:x}", f"{missing.cluster_id:x}"
     seen = "looks" if seen_now else "looked"
     return (
         f"no cluster is founded here: cluster {cluster} {seen} for its member {member} at this "
         f"address, and that member's data is not here; if the data is lost, run `dqlite-py member "
         f"remove {member}` on another member and join with --server URL --token TOKEN; to found "
-        f"another cluster all the same, remove {note}"
+        f"another cluster all the same, remove {path}"
     )
 
 
-def _not_listed(own: MemberConfig, join: JoinConfig) -> str:
+def _initial_cluster_mismatch(own: MemberConfig, join: JoinConfig) -> str:
     """Return how ``--initial-cluster`` contradicts this server's name or URLs, or "".
 
     etcd rejects the same cases.
@@ -363,24 +401,28 @@ def _not_listed(own: MemberConfig, join: JoinConfig) -> str:
 
 
 # --- detecting an existing cluster that dials this server -----------------------------------------
-NEAR_S = 0.7
+LOOPBACK_DIAL_WAIT_S = 0.7
 """On loopback a dial fails immediately, and the next one follows within half a second."""
-FAR_S = 3.0
+REMOTE_DIAL_WAIT_S = 3.0
 """A dial to a machine that is down may take 5 s, and retransmits its SYN after 1 s and 3 s.
 
 Once the machine is back, the longest gap between packets is therefore 2.5 s.
 """
 
 
-def lookout_s(peer_urls: Sequence[str]) -> float:
+def dial_wait_s(peer_urls: Sequence[str]) -> float:
     """Return how long to listen at ``peer_urls`` for dials from an existing cluster."""
     near = all(Endpoint.parse("listen-peer-urls", url).is_loopback for url in peer_urls)
-    return NEAR_S if near else FAR_S
+    return LOOPBACK_DIAL_WAIT_S if near else REMOTE_DIAL_WAIT_S
 
 
-async def look_out(
-    network: Network, peer_urls: Sequence[str], seconds: float, proof: Proof | None, random: Random
-) -> Missed | None:
+async def detect_existing_cluster(
+    network: Network,
+    peer_urls: Sequence[str],
+    seconds: float,
+    credential: BootstrapCredential | None,
+    random: Random,
+) -> MissingMember | None:
     """Listen at ``peer_urls`` for ``seconds``; return the member that dialers expect here.
 
     Returns None if no member dials. The peer URLs that a dialer reports are trusted only if it
@@ -388,50 +430,53 @@ async def look_out(
     attacker can only prevent the creation of a cluster. Raises StartRefused if the URLs cannot be
     listened on.
     """
-    missed: list[Missed] = []
+    missing: list[MissingMember] = []
 
     async def accept(stream: Stream) -> None:
         try:
             with suppress(TimeoutError, OSError):
                 async with asyncio.timeout(seconds):
-                    first = await read_body(stream, FIRST_FRAME_BYTES)
-                    if (found := _dialled(first)) is not None:
-                        missed.append(replace(found, others=()))
-                        if await _is_proven(stream, first, found, proof, random):
-                            missed.append(found)
+                    first = await read_frame_body(stream, MAX_FIRST_FRAME_BYTES)
+                    if (dialed := _parse_dial(first)) is not None:
+                        missing.append(replace(dialed, dialer_urls=()))
+                        if await _authenticate_dialer(stream, first, dialed, credential, random):
+                            missing.append(dialed)
         finally:
             stream.close()
 
-    stop = await network.listen([address_of(url) for url in peer_urls], accept)
+    stop = await network.listen([peer_url_to_address(url) for url in peer_urls], accept)
     try:
         await asyncio.sleep(seconds)
     finally:
         stop()
-    if not missed:
+    if not missing:
         return None
-    first = missed[0]
-    of_one = [one for one in missed if one.cluster_id == first.cluster_id]
+    first = missing[0]
+    same_cluster = [one for one in missing if one.cluster_id == first.cluster_id]
     return replace(
-        first, others=tuple(dict.fromkeys(urls for one in of_one for urls in one.others))
+        first,
+        dialer_urls=tuple(dict.fromkeys(urls for one in same_cluster for urls in one.dialer_urls)),
     )
 
 
-def way_back(missed: Missed, name: str, peer_urls: tuple[str, ...]) -> Roster:
+def rejoin_roster(missing: MissingMember, name: str, peer_urls: tuple[str, ...]) -> BootstrapRoster:
     """Return a roster of this server and the members that dialled it, for rejoining."""
-    others = tuple((f"the member at {urls[0]}", urls) for urls in missed.others)
-    return Roster(((name, peer_urls), *others), "", founds=False)
+    others = tuple((f"the member at {urls[0]}", urls) for urls in missing.dialer_urls)
+    return BootstrapRoster(((name, peer_urls), *others), "", may_create_cluster=False)
 
 
-def _dialled(first: bytes) -> Missed | None:
+def _parse_dial(first: bytes) -> MissingMember | None:
     """Parse a peer handshake's first frame into the member it addresses and the dialer's peer URLs.
 
     Returns None if the frame is not a peer handshake.
     """
-    match decode_body(first):
-        case [str(magic), _, _, int(cluster_id), int(_), int(to_id), *more] if magic == MAGIC:
-            said = more[-1].get("peer_urls") if more and isinstance(more[-1], dict) else None
-            urls = tuple(url for url in said or () if _is_url(url))
-            return Missed(cluster_id, to_id, (urls,) if urls else ())
+    match decode_frame_body(first):
+        case [str(magic), _, _, int(cluster_id), int(_), int(to_id), *more] if (
+            magic == HANDSHAKE_MAGIC
+        ):
+            claimed = more[-1].get("peer_urls") if more and isinstance(more[-1], dict) else None
+            urls = tuple(url for url in claimed or () if _is_url(url))
+            return MissingMember(cluster_id, to_id, (urls,) if urls else ())
         case _:
             return None
 
@@ -443,16 +488,20 @@ def _is_url(url: Any) -> bool:
         return False
 
 
-async def _is_proven(
-    stream: Stream, first: bytes, missed: Missed, proof: Proof | None, random: Random
+async def _authenticate_dialer(
+    stream: Stream,
+    first: bytes,
+    missing: MissingMember,
+    credential: BootstrapCredential | None,
+    random: Random,
 ) -> bool:
     """Return whether the dialling member proves that it has the token or a trusted certificate."""
-    if proof is None or proof.token is None:
-        return proof is not None  # TLS has verified its certificate
-    identity = PeerIdentity(missed.cluster_id, missed.member_id)
-    handshaker = Handshaker(identity, proof.token.key, random, FIRST_FRAME_BYTES)
+    if credential is None or credential.token is None:
+        return credential is not None  # TLS has verified its certificate
+    identity = PeerIdentity(missing.cluster_id, missing.member_id)
+    handshaker = Handshaker(identity, credential.token.key, random, MAX_FIRST_FRAME_BYTES)
     try:
-        await handshaker.admit(stream, first)
+        await handshaker.accept(stream, first)
     except DqliteError:
         return False
     return True

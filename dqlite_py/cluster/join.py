@@ -18,7 +18,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import field, replace
 
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.errors import AuthenticationFailed, InvalidSetting
 from dqlite_py.pb import rpc_pb2
@@ -26,16 +26,16 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import pack_member
 from dqlite_py.replica.contract import Member
 
-VERSION = 1
+JOIN_PROTOCOL_VERSION = 1
 NONCE_BYTES = 32
 CHALLENGE_TTL_S = 30.0
-CHALLENGES_MAX = 256
+MAX_PENDING_CHALLENGES = 256
 NAME_MAX_LENGTH = 128
-URLS_MAX = 16
+MAX_URLS = 16
 
 _LABEL_CHALLENGE = b"dqlite-py join 1: member answers challenge"
 _LABEL_REDEEM = b"dqlite-py join 1: joiner redeems"
-_LABEL_ANSWER = b"dqlite-py join 1: member answers redeem"
+_LABEL_RESPONSE = b"dqlite-py join 1: member answers redeem"
 
 _Field = bytes | str | int | Sequence["_Field"]
 
@@ -58,7 +58,7 @@ class JoinRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class JoinAnswer:
+class JoinResponse:
     """The response to a join request: the new member id and the member list, or a refusal."""
 
     cluster_id: int
@@ -69,7 +69,7 @@ class JoinAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class Nonces:
+class JoinNonces:
     """The joiner's and the member's random values, which make each join exchange unique."""
 
     client: bytes
@@ -81,7 +81,7 @@ class Nonces:
 
 
 @dataclass(frozen=True, slots=True)
-class Prover:
+class JoinProver:
     """Computes and verifies the three proofs of the join protocol.
 
     ``check_*`` raise AuthenticationFailed.
@@ -92,36 +92,40 @@ class Prover:
     cluster_id: int
     member_id: int  # of the responding member
 
-    def challenge_proof(self, nonces: Nonces) -> bytes:
+    def challenge_proof(self, nonces: JoinNonces) -> bytes:
         """Return the member's proof that it knows the key."""
         return self._mac(_LABEL_CHALLENGE, nonces)
 
-    def redeem_proof(self, nonces: Nonces, request: JoinRequest) -> bytes:
+    def redeem_proof(self, nonces: JoinNonces, request: JoinRequest) -> bytes:
         """Return the joiner's proof that it knows the key and sent exactly ``request``."""
         return self._mac(_LABEL_REDEEM, nonces, _request_fields(request))
 
-    def answer_proof(self, nonces: Nonces, request: JoinRequest, answer: JoinAnswer) -> bytes:
+    def response_proof(
+        self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse
+    ) -> bytes:
         """Return the member's proof that it sent exactly ``response`` in reply to ``request``."""
-        return self._mac(_LABEL_ANSWER, nonces, _request_fields(request), _answer_fields(answer))
+        return self._mac(
+            _LABEL_RESPONSE, nonces, _request_fields(request), _response_fields(response)
+        )
 
-    def check_challenge(self, nonces: Nonces, proof: bytes) -> None:
+    def check_challenge(self, nonces: JoinNonces, proof: bytes) -> None:
         """On the joiner, verify that the member knows the key."""
         self._check(self.challenge_proof(nonces), proof, "the server does not know this token")
 
-    def check_redeem(self, nonces: Nonces, request: JoinRequest, proof: bytes) -> None:
+    def check_redeem(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> None:
         """On the member, verify that the joiner knows the key and sent this request."""
         self._check(self.redeem_proof(nonces, request), proof, "the joiner does not know the token")
 
-    def check_answer(
-        self, nonces: Nonces, request: JoinRequest, answer: JoinAnswer, proof: bytes
+    def check_response(
+        self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse, proof: bytes
     ) -> None:
         """On the joiner, verify that the response was not forged or modified in transit."""
-        expected = self.answer_proof(nonces, request, answer)
+        expected = self.response_proof(nonces, request, response)
         self._check(expected, proof, "the answer was changed on the way")
-        if answer.cluster_id != self.cluster_id:
+        if response.cluster_id != self.cluster_id:
             raise AuthenticationFailed(detail="the answer is about another cluster")
 
-    def _mac(self, label: bytes, nonces: Nonces, *fields: _Field) -> bytes:
+    def _mac(self, label: bytes, nonces: JoinNonces, *fields: _Field) -> bytes:
         bound: _Field = (
             label,
             nonces.client,
@@ -131,7 +135,7 @@ class Prover:
             self.member_id,
             *fields,
         )
-        return hmac.digest(self.key, unambiguous(bound), "sha256")
+        return hmac.digest(self.key, canonical_encode(bound), "sha256")
 
     @staticmethod
     def _check(expected: bytes, proof: bytes, detail: str) -> None:
@@ -139,12 +143,12 @@ class Prover:
             raise AuthenticationFailed(detail=detail)
 
 
-def prover(token: Token, cluster_id: int, member_id: int) -> Prover:
+def make_prover(token: ClusterToken, cluster_id: int, member_id: int) -> JoinProver:
     """Return the prover of ``token`` for exchanges with one member of one cluster."""
-    return Prover(token.key, token.id, cluster_id, member_id)
+    return JoinProver(token.key, token.id, cluster_id, member_id)
 
 
-def unambiguous(value: _Field) -> bytes:
+def canonical_encode(value: _Field) -> bytes:
     """Serialise ``value`` so that no two different values give the same bytes."""
     if isinstance(value, bytes):
         return b"b" + len(value).to_bytes(8, "big") + value
@@ -153,7 +157,7 @@ def unambiguous(value: _Field) -> bytes:
         return b"s" + len(data).to_bytes(8, "big") + data
     if isinstance(value, int):
         return b"i" + value.to_bytes(8, "big")
-    return b"l" + len(value).to_bytes(8, "big") + b"".join(map(unambiguous, value))
+    return b"l" + len(value).to_bytes(8, "big") + b"".join(map(canonical_encode, value))
 
 
 class PendingChallenges:
@@ -162,37 +166,39 @@ class PendingChallenges:
     At the limit the oldest challenge is dropped, and its joiner is refused and has to try again.
     """
 
-    def __init__(self, limit: int = CHALLENGES_MAX, ttl_s: float = CHALLENGE_TTL_S) -> None:
+    def __init__(self, limit: int = MAX_PENDING_CHALLENGES, ttl_s: float = CHALLENGE_TTL_S) -> None:
         self._limit = limit
         self._ttl_s = ttl_s
-        self._issued: OrderedDict[Nonces, float] = OrderedDict()  # issue time in monotonic seconds
+        self._issued: OrderedDict[JoinNonces, float] = (
+            OrderedDict()
+        )  # issue time in monotonic seconds
 
-    def issue(self, nonces: Nonces, now_s: float) -> None:
+    def issue(self, nonces: JoinNonces, now_s: float) -> None:
         """Store a challenge that was issued at ``now_s`` (monotonic seconds)."""
-        self._forget(before_s=now_s - self._ttl_s)
+        self._expire(before_s=now_s - self._ttl_s)
         while len(self._issued) >= self._limit:
             self._issued.popitem(last=False)
         self._issued[nonces] = now_s
 
-    def redeem(self, nonces: Nonces, now_s: float) -> None:
+    def redeem(self, nonces: JoinNonces, now_s: float) -> None:
         """Consume a challenge; raise AuthenticationFailed if it is unknown, used or expired."""
-        self._forget(before_s=now_s - self._ttl_s)
+        self._expire(before_s=now_s - self._ttl_s)
         if self._issued.pop(nonces, None) is None:
             raise AuthenticationFailed(detail="no such challenge, or too old: ask again")
 
-    def _forget(self, before_s: float) -> None:
+    def _expire(self, before_s: float) -> None:
         while self._issued and next(iter(self._issued.values())) < before_s:
             self._issued.popitem(last=False)
 
 
-def check_shape(request: JoinRequest) -> str:
+def join_request_error(request: JoinRequest) -> str:
     """Return why ``request`` is malformed, or an empty string."""
     if not 0 < len(request.name) <= NAME_MAX_LENGTH or not request.name.isprintable():
         return f"a name of 1 to {NAME_MAX_LENGTH} printable characters is needed"
-    if not 0 < len(request.peer_urls) <= URLS_MAX:
-        return f"1 to {URLS_MAX} peer URLs are needed"
-    if len(request.client_urls) > URLS_MAX:
-        return f"at most {URLS_MAX} client URLs may be given"
+    if not 0 < len(request.peer_urls) <= MAX_URLS:
+        return f"1 to {MAX_URLS} peer URLs are needed"
+    if len(request.client_urls) > MAX_URLS:
+        return f"at most {MAX_URLS} client URLs may be given"
     try:
         for url in request.peer_urls:  # every member will dial them
             Endpoint.parse("peer URL", url, TCP_SCHEMES)
@@ -205,13 +211,13 @@ def _request_fields(request: JoinRequest) -> _Field:
     return (request.name, request.peer_urls, request.client_urls)
 
 
-def _answer_fields(answer: JoinAnswer) -> _Field:
+def _response_fields(response: JoinResponse) -> _Field:
     return (
-        answer.cluster_id,
-        answer.member_id,
-        _member_fields(answer.members),
-        answer.refusal,
-        int(answer.retry),
+        response.cluster_id,
+        response.member_id,
+        _member_fields(response.members),
+        response.refusal,
+        int(response.retry),
     )
 
 
@@ -244,10 +250,10 @@ def member_from_pb(message: rpc_pb2.Member) -> Member:
     )
 
 
-def plain_record(member: Member) -> list[object]:
+def portable_member_record(member: Member) -> list[object]:
     """Pack a member record in a form that ``unpack_member`` of every release can read.
 
     The learner and witness flags that only the catalog needs are cleared. With them, earlier
     releases would compute a different proof for the response.
     """
-    return pack_member(replace(member, stays_learner=False, let_in=False, is_witness=False))
+    return pack_member(replace(member, stays_learner=False, is_self_joined=False, is_witness=False))

@@ -22,38 +22,38 @@ from google.protobuf.message import Message
 
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.ca_names import is_witness_certificate
-from dqlite_py.cluster.enrollment import EnrollmentFailed, Failure
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
 from dqlite_py.cluster.join import (
+    JOIN_PROTOCOL_VERSION,
     NONCE_BYTES,
-    VERSION,
-    JoinAnswer,
+    JoinNonces,
     JoinRequest,
-    Nonces,
+    JoinResponse,
+    make_prover,
     member_from_pb,
-    prover,
 )
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, TlsConfig
 from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import AuthenticationFailed, StartRefused
-from dqlite_py.http.grpc.client import HUNG_UP, call_unary
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE, call_unary
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.loop.aside import run_in_daemon_thread
 from dqlite_py.pb import join_pb2
 from dqlite_py.records import dataclass
-from dqlite_py.system.listening import why_not
+from dqlite_py.system.listening import describe_socket_error
 from dqlite_py.system.tls.authority import (
-    NotTrusted,
-    context_trusting,
-    fetch_authority,
-    handshake,
+    UntrustedServer,
+    certificate_problem_for_host,
+    client_context_for_bundle,
+    connect_tls,
+    fetch_ca_bundle,
+    probe_client_cert_by_shutdown,
+    probe_client_cert_over_http2,
     read_pem,
-    refused_by,
-    refused_silently,
-    system_authorities,
-    unfit_for,
+    system_ca_bundle,
 )
-from dqlite_py.system.tls.contexts import IN_THE_CLEAR, TlsFiles
+from dqlite_py.system.tls.contexts import PLAINTEXT_PEER_REASONS, TlsFiles
 
 log = logging.getLogger(__name__)
 M = TypeVar("M", bound=Message)
@@ -63,32 +63,34 @@ REDEEM_METHOD = "/dqlite.v1.Join/Redeem"
 CHALLENGE_TIMEOUT_S = 5.0  # any member responds immediately
 REDEEM_TIMEOUT_S = 12.0  # longer than the leader may take to admit
 JOIN_TIMEOUT_S = 15.0
-RETRY_S = 0.25
-NOBODY = "; start that server, or name other members as well: --server URL,URL"
-CUT_OFF = "it hangs up; if this is its port for members, name the one for clients (2379 if not set)"
-RIGHT_ONE = "; `dqlite-py token --data-dir DIR` on a member prints the right one"
+RETRY_INTERVAL_S = 0.25
+UNREACHABLE_HINT = "; start that server, or name other members as well: --server URL,URL"
+CONNECTION_CLOSED_MESSAGE = (
+    "it hangs up; if this is its port for members, name the one for clients (2379 if not set)"
+)
+WRONG_TOKEN_HINT = "; `dqlite-py token --data-dir DIR` on a member prints the right one"
 # The refusal that a witness gets from releases without witnesses.
-NO_CLIENT_URLS = "client URLs are needed"
-NO_FILES = TlsFiles()
-Meet = Callable[[Sequence[str]], Awaitable[None]]
+NO_CLIENT_URLS_MESSAGE = "client URLs are needed"
+NO_TLS_FILES = TlsFiles()
+PeerCheck = Callable[[Sequence[str]], Awaitable[None]]
 """A check that is called with the member's peer URLs before admission is requested."""
 # The server has not finished starting, or has no leader yet.
-PASSING_CODES = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
+TRANSIENT_CODES = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
-async def _nobody(_peer_urls: Sequence[str]) -> None:
+async def _skip_peer_check(_peer_urls: Sequence[str]) -> None:
     """Accept the member's peer URLs without checking them."""
 
 
-async def join(
+async def join_cluster(
     urls: Sequence[str],
-    token: Token,
+    token: ClusterToken,
     request: JoinRequest,
     random_bytes: Callable[[int], bytes],
     timeout_s: float = JOIN_TIMEOUT_S,
-    own: TlsFiles = NO_FILES,
-    meet: Meet = _nobody,
-) -> JoinAnswer:
+    own: TlsFiles = NO_TLS_FILES,
+    check_peers: PeerCheck = _skip_peer_check,
+) -> JoinResponse:
     """Join the cluster of the servers at ``urls``, and return the assigned ids and the member list.
 
     While no server is reachable or the cluster is not ready, the URLs are retried in turn, for
@@ -100,65 +102,69 @@ async def join(
     join again.
     """
     reasons = dict.fromkeys(urls, "no answer")
-    told: dict[str, str] = {}
+    logged: dict[str, str] = {}
     limit_s = timeout_s * len(urls)
     try:
         async with asyncio.timeout(limit_s):
             while True:
                 for url in urls:
-                    answer, reason = await _attempt(url, token, request, random_bytes, own, meet)
-                    if answer is not None:
-                        return answer
+                    response, reason = await _attempt(
+                        url, token, request, random_bytes, own, check_peers
+                    )
+                    if response is not None:
+                        return response
                     reasons[url] = reason
-                    if told.get(url) != reason:
-                        told[url] = reason
+                    if logged.get(url) != reason:
+                        logged[url] = reason
                         log.warning("not joined yet", extra={"server": url, "reason": reason})
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_INTERVAL_S)
     except TimeoutError:
-        why = "; ".join(f"{url}: {reason}" for url, reason in reasons.items())
+        details = "; ".join(f"{url}: {reason}" for url, reason in reasons.items())
         raise StartRefused(
             reason=f"could not join through {','.join(urls)} within {limit_s:g} s: "
-            + (reasons[urls[0]] if len(urls) == 1 else why)
+            + (reasons[urls[0]] if len(urls) == 1 else details)
         ) from None
 
 
 async def _attempt(
     url: str,
-    token: Token,
+    token: ClusterToken,
     request: JoinRequest,
     random_bytes: Callable[[int], bytes],
     own: TlsFiles,
-    meet: Meet,
-) -> tuple[JoinAnswer | None, str]:
+    check_peers: PeerCheck,
+) -> tuple[JoinResponse | None, str]:
     """Make one join attempt. Return the response, or None and the reason to retry."""
     try:
-        line = await _line(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
-        answer = await exchange(line, token, request, random_bytes(NONCE_BYTES), meet)
+        channel = await _open_channel(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
+        response = await run_join_protocol(
+            channel, token, request, random_bytes(NONCE_BYTES), check_peers
+        )
     except (ConnectionResetError, BrokenPipeError):
-        return None, CUT_OFF
+        return None, CONNECTION_CLOSED_MESSAGE
     except OSError as error:  # the server is not listening yet
-        return None, f"{why_not(error) or 'no answer'}{NOBODY}"
-    except Refused as refusal:
-        if refusal.text == HUNG_UP:
-            return None, CUT_OFF
-        if refusal.code in PASSING_CODES:
+        return None, f"{describe_socket_error(error) or 'no answer'}{UNREACHABLE_HINT}"
+    except GrpcError as refusal:
+        if refusal.text == HUNG_UP_MESSAGE:
+            return None, CONNECTION_CLOSED_MESSAGE
+        if refusal.code in TRANSIENT_CODES:
             return None, refusal.text or refusal.code.name
-        raise StartRefused(reason=_refused_call(url, refusal)) from None
+        raise StartRefused(reason=_describe_refusal(url, refusal)) from None
     except AuthenticationFailed as error:
         raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
-    if answer.refusal.endswith(NO_CLIENT_URLS) and request.is_witness:
+    if response.refusal.endswith(NO_CLIENT_URLS_MESSAGE) and request.is_witness:
         raise StartRefused(
             reason=f"the server at {url} is of a version that knows no witnesses: upgrade all "
             "servers, then start the witness"
         )
-    if answer.refusal and answer.retry:
-        return None, answer.refusal
-    if answer.refusal:
-        raise StartRefused(reason=f"the cluster at {url} refuses: {answer.refusal}")
-    return answer, ""
+    if response.refusal and response.retry:
+        return None, response.refusal
+    if response.refusal:
+        raise StartRefused(reason=f"the cluster at {url} refuses: {response.refusal}")
+    return response, ""
 
 
-class Line:
+class JoinChannel:
     """Makes unary gRPC calls to one member's client port.
 
     With TLS, the server has already been verified.
@@ -168,41 +174,47 @@ class Line:
         self._endpoint = endpoint
         self._tls = tls
 
-    async def ask(self, method: str, request: Message, answer: type[M], timeout_s: float) -> M:
+    async def call(
+        self, method: str, request: Message, response_type: type[M], timeout_s: float
+    ) -> M:
         """Make one unary call and return its response. Raises Refused or OSError."""
         host, port = self._endpoint.host, self._endpoint.port
         async with asyncio.timeout(timeout_s):
             message = await call_unary(host, port, method, request.SerializeToString(), self._tls)
-        return answer.FromString(message)
+        return response_type.FromString(message)
 
 
-async def _line(endpoint: Endpoint, token: Token, own: TlsFiles) -> Line:
-    if not endpoint.secure:
-        if token.authority_sha256:
+async def _open_channel(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> JoinChannel:
+    if not endpoint.uses_tls:
+        if token.ca_sha256:
             raise StartRefused(
                 reason=f"the token pins a certificate authority; use https:// instead of {endpoint}"
             )
-        return Line(endpoint)
-    trust = await establish(endpoint, token, own)
-    return Line(endpoint, trust.context())
+        return JoinChannel(endpoint)
+    trust = await establish_trust(endpoint, token, own)
+    return JoinChannel(endpoint, trust.ssl_context())
 
 
-async def exchange(
-    line: Line, token: Token, request: JoinRequest, client_nonce: bytes, meet: Meet = _nobody
-) -> JoinAnswer:
+async def run_join_protocol(
+    channel: JoinChannel,
+    token: ClusterToken,
+    request: JoinRequest,
+    client_nonce: bytes,
+    check_peers: PeerCheck = _skip_peer_check,
+) -> JoinResponse:
     """Run the Challenge and Redeem calls once over ``channel``, and return the verified response.
 
     Raises AuthenticationFailed if the server does not prove that it knows the token, Refused if it
     does not accept the joiner's proof, and OSError if it cannot be reached.
     """
-    challenge = await _challenge(line, token, client_nonce)
-    nonces = Nonces(client_nonce, challenge.server_nonce)
-    proofs = prover(token, challenge.cluster_id, challenge.member_id)
-    await meet(challenge.peer_urls)
-    response = await line.ask(
+    challenge = await _challenge(channel, token, client_nonce)
+    nonces = JoinNonces(client_nonce, challenge.server_nonce)
+    proofs = make_prover(token, challenge.cluster_id, challenge.member_id)
+    await check_peers(challenge.peer_urls)
+    response = await channel.call(
         REDEEM_METHOD,
         join_pb2.RedeemRequest(
-            version=VERSION,
+            version=JOIN_PROTOCOL_VERSION,
             client_nonce=client_nonce,
             server_nonce=challenge.server_nonce,
             name=request.name,
@@ -213,47 +225,53 @@ async def exchange(
         join_pb2.RedeemResponse,
         REDEEM_TIMEOUT_S,
     )
-    answer = JoinAnswer(
+    result = JoinResponse(
         response.cluster_id,
         response.member_id,
         tuple(member_from_pb(member) for member in response.members),
         response.refusal,
         response.retry,
     )
-    proofs.check_answer(nonces, request, answer, response.proof)
-    return answer
+    proofs.check_response(nonces, request, result, response.proof)
+    return result
 
 
-async def _challenge(line: Line, token: Token, client_nonce: bytes) -> join_pb2.ChallengeResponse:
+async def _challenge(
+    channel: JoinChannel, token: ClusterToken, client_nonce: bytes
+) -> join_pb2.ChallengeResponse:
     """Return the server's challenge, having verified that the server knows the token."""
-    challenge = await line.ask(
+    challenge = await channel.call(
         CHALLENGE_METHOD,
-        join_pb2.ChallengeRequest(version=VERSION, client_nonce=client_nonce, token_id=token.id),
+        join_pb2.ChallengeRequest(
+            version=JOIN_PROTOCOL_VERSION, client_nonce=client_nonce, token_id=token.id
+        ),
         join_pb2.ChallengeResponse,
         CHALLENGE_TIMEOUT_S,
     )
-    nonces = Nonces(client_nonce, challenge.server_nonce)
-    proofs = prover(token, challenge.cluster_id, challenge.member_id)
+    nonces = JoinNonces(client_nonce, challenge.server_nonce)
+    proofs = make_prover(token, challenge.cluster_id, challenge.member_id)
     proofs.check_challenge(nonces, challenge.proof)
     return challenge
 
 
-async def cluster_id_at(urls: Sequence[str], token: Token, own: TlsFiles) -> int:
+async def fetch_cluster_id(urls: Sequence[str], token: ClusterToken, own: TlsFiles) -> int:
     """Return the cluster id of the first server at ``urls`` that responds, without joining it.
 
     Raises StartRefused if none responds, or if it does not share the token.
     """
-    if is_witness_certificate(own.certificate) and (status := await enrollment_status(urls, token)):
+    if is_witness_certificate(own.certificate) and (
+        status := await fetch_enrollment_status(urls, token)
+    ):
         return int(status["cluster_id"])
     failures = []
     for url in urls:
         try:
-            line = await _line(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
-            return (await _challenge(line, token, secrets.token_bytes(NONCE_BYTES))).cluster_id
+            channel = await _open_channel(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
+            return (await _challenge(channel, token, secrets.token_bytes(NONCE_BYTES))).cluster_id
         except OSError as error:
-            failures.append(f"{url}: {why_not(error) or 'no response'}")
-        except Refused as refusal:
-            raise StartRefused(reason=_refused_call(url, refusal)) from None
+            failures.append(f"{url}: {describe_socket_error(error) or 'no response'}")
+        except GrpcError as refusal:
+            raise StartRefused(reason=_describe_refusal(url, refusal)) from None
         except AuthenticationFailed as error:
             raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
     raise StartRefused(
@@ -262,8 +280,8 @@ async def cluster_id_at(urls: Sequence[str], token: Token, own: TlsFiles) -> int
     )
 
 
-async def enrollment_status(
-    urls: Sequence[str], token: Token, wait_s: float = 0.0
+async def fetch_enrollment_status(
+    urls: Sequence[str], token: ClusterToken, wait_s: float = 0.0
 ) -> dict[str, Any] | None:
     """Return the enrollment status of the first server that responds within about ``wait_s``.
 
@@ -275,49 +293,51 @@ async def enrollment_status(
         failures = []
         for url in urls:
             try:
-                call = partial(enrollment.call, url, token, enrollment.STATUS)
+                call = partial(enrollment.send_request, url, token, enrollment.STATUS_REQUEST)
                 return await run_in_daemon_thread(call, "join")
             except EnrollmentFailed as error:
-                if error.failure is Failure.UNSUPPORTED:
+                if error.failure is EnrollmentFailure.UNSUPPORTED:
                     return None
-                if error.failure is not Failure.UNREACHABLE:
+                if error.failure is not EnrollmentFailure.UNREACHABLE:
                     raise StartRefused(reason=f"could not join through {error}") from None
                 failures.append(str(error))
         if loop.time() >= deadline_s:
-            raise StartRefused(reason=f"cannot reach the cluster ({'; '.join(failures)}){NOBODY}")
-        await asyncio.sleep(RETRY_S)
+            raise StartRefused(
+                reason=f"cannot reach the cluster ({'; '.join(failures)}){UNREACHABLE_HINT}"
+            )
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-def _refused_call(url: str, refusal: Refused) -> str:
+def _describe_refusal(url: str, refusal: GrpcError) -> str:
     if refusal.code is Code.UNAUTHENTICATED:
-        return f"the server at {url} does not accept this token{RIGHT_ONE}"
+        return f"the server at {url} does not accept this token{WRONG_TOKEN_HINT}"
     if refusal.code is Code.UNIMPLEMENTED:
         return f"the server at {url} does not let servers join; is it a dqlite-py server?"
     return f"could not join through {url}: {refusal.text}"
 
 
 # --- verifying the server's certificate -----------------------------------------------------------
-NO_PIN = (
+NO_CA_PIN_HINT = (
     "; give the token that `dqlite-py token` prints on a member, which names the authority, or "
     "the authority itself with --trusted-ca-file"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Trust:
+class ServerTrust:
     """The CAs that verify a member's client port, and the client certificate to present there."""
 
-    authorities: bytes  # PEM
-    shown: TlsFiles = NO_FILES
+    ca_bundle: bytes  # PEM
+    client_files: TlsFiles = NO_TLS_FILES
 
-    def context(self) -> ssl.SSLContext:
+    def ssl_context(self) -> ssl.SSLContext:
         """Return a TLS client context with these certificates, which negotiates only HTTP/2."""
-        context = context_trusting(self.authorities.decode("ascii"), self.shown)
+        context = client_context_for_bundle(self.ca_bundle.decode("ascii"), self.client_files)
         context.set_alpn_protocols(["h2"])
         return context
 
 
-async def establish(endpoint: Endpoint, token: Token, own: TlsFiles) -> Trust:
+async def establish_trust(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> ServerTrust:
     """Verify the certificate of the server at ``endpoint``, and return the TLS settings.
 
     If the token pins a CA (k3s's K10 format), the server's CA bundle must have that hash and must
@@ -330,15 +350,15 @@ async def establish(endpoint: Endpoint, token: Token, own: TlsFiles) -> Trust:
     return await run_in_daemon_thread(lambda: _establish(endpoint, token, own), "join")
 
 
-def _establish(endpoint: Endpoint, token: Token, own: TlsFiles) -> Trust:
+def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> ServerTrust:
     try:
         authorities = _authorities(endpoint, token, own)
-        context = context_trusting(authorities.decode("ascii"), own)
-        with handshake(endpoint.host, endpoint.port, context) as server:
-            refusal = refused_by(server, endpoint.host)
-    except NotTrusted as error:
-        remedy = "" if token.authority_sha256 else NO_PIN
-        if remedy and getattr(error.__cause__, "reason", "") in IN_THE_CLEAR:
+        context = client_context_for_bundle(authorities.decode("ascii"), own)
+        with connect_tls(endpoint.host, endpoint.port, context) as server:
+            refusal = probe_client_cert_over_http2(server, endpoint.host)
+    except UntrustedServer as error:
+        remedy = "" if token.ca_sha256 else NO_CA_PIN_HINT
+        if remedy and getattr(error.__cause__, "reason", "") in PLAINTEXT_PEER_REASONS:
             remedy = f"; if it serves without TLS, write http://{endpoint.address}"
         raise StartRefused(
             reason=f"the server at {endpoint} is not trusted: {error}{remedy}"
@@ -349,7 +369,7 @@ def _establish(endpoint: Endpoint, token: Token, own: TlsFiles) -> Trust:
         ) from error
     if refusal:
         raise StartRefused(reason=_not_accepted(endpoint, own, refusal))
-    return Trust(authorities, TlsFiles(own.certificate, own.key))
+    return ServerTrust(authorities, TlsFiles(own.certificate, own.key))
 
 
 def _not_accepted(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:
@@ -360,35 +380,37 @@ def _not_accepted(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:
     )
 
 
-def _authorities(endpoint: Endpoint, token: Token, own: TlsFiles) -> bytes:
-    given = read_pem(TlsFiles(authorities=own.authorities))[0] or b""
-    if not token.authority_sha256:
-        return given or system_authorities()
-    if _pinned(given, token):
+def _authorities(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> bytes:
+    given = read_pem(TlsFiles(ca_bundle=own.ca_bundle))[0] or b""
+    if not token.ca_sha256:
+        return given or system_ca_bundle()
+    if _matches_pin(given, token):
         return given
-    bundle = fetch_authority(endpoint.host, endpoint.port, own)
-    if not _pinned(bundle, token):
-        raise NotTrusted(
+    bundle = fetch_ca_bundle(endpoint.host, endpoint.port, own)
+    if not _matches_pin(bundle, token):
+        raise UntrustedServer(
             "token CA hash does not match the Cluster CA certificate hash: "
-            f"{token.authority_sha256} != {hashlib.sha256(bundle).hexdigest()}{RIGHT_ONE}"
+            f"{token.ca_sha256} != {hashlib.sha256(bundle).hexdigest()}{WRONG_TOKEN_HINT}"
         )
     return bundle
 
 
-def _pinned(bundle: bytes, token: Token) -> bool:
-    return hmac.compare_digest(hashlib.sha256(bundle).hexdigest(), token.authority_sha256)
+def _matches_pin(bundle: bytes, token: ClusterToken) -> bool:
+    return hmac.compare_digest(hashlib.sha256(bundle).hexdigest(), token.ca_sha256)
 
 
 # --- checking the peer certificates before joining ------------------------------------------------
-def require_fit(side: TlsConfig, peer_urls: Sequence[str]) -> None:
+def require_usable_peer_certificate(side: TlsConfig, peer_urls: Sequence[str]) -> None:
     """Raise StartRefused if this server's peer certificate is invalid for ``peer_urls``.
 
     Automatically generated certificates always pass.
     """
-    if not side.has_pair:
+    if not side.has_key_pair:
         return
-    for endpoint in _secure(peer_urls):
-        reason = unfit_for(endpoint.host, TlsFiles(side.cert_file, side.key_file))
+    for endpoint in _tls_endpoints(peer_urls):
+        reason = certificate_problem_for_host(
+            endpoint.host, TlsFiles(side.cert_file, side.key_file)
+        )
         if reason:
             raise StartRefused(
                 reason=f"no member will accept the peer certificate {side.cert_file} at {endpoint}:"
@@ -397,7 +419,7 @@ def require_fit(side: TlsConfig, peer_urls: Sequence[str]) -> None:
             )
 
 
-async def require_accepted(
+async def require_peers_accept_certificate(
     member_urls: Sequence[str], side: TlsConfig, dialling: ssl.SSLContext | None
 ) -> None:
     """Raise StartRefused if a member rejects our peer certificate, or we distrust its own.
@@ -405,27 +427,27 @@ async def require_accepted(
     ``dialling`` is the TLS client context built from ``side``, or None without peer TLS. A member
     that is unreachable passes the check. Takes up to 10 s per URL.
     """
-    for endpoint in _secure(member_urls):
+    for endpoint in _tls_endpoints(member_urls):
         if dialling is None:
             raise StartRefused(
                 reason=f"the member at {endpoint} speaks TLS with its peers: this server needs "
                 "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file too"
             )
         with suppress(OSError):
-            await run_in_daemon_thread(partial(_meet, endpoint, side, dialling), "join")
+            await run_in_daemon_thread(partial(_test_handshake, endpoint, side, dialling), "join")
 
 
-def _secure(urls: Sequence[str]) -> list[Endpoint]:
+def _tls_endpoints(urls: Sequence[str]) -> list[Endpoint]:
     endpoints = [Endpoint.parse("peer-urls", url) for url in urls]
-    return [endpoint for endpoint in endpoints if endpoint.secure]
+    return [endpoint for endpoint in endpoints if endpoint.uses_tls]
 
 
-def _meet(endpoint: Endpoint, side: TlsConfig, dialling: ssl.SSLContext) -> None:
+def _test_handshake(endpoint: Endpoint, side: TlsConfig, dialling: ssl.SSLContext) -> None:
     """Try a blocking TLS handshake with a peer port; raise StartRefused if it is rejected."""
     try:
-        with handshake(endpoint.host, endpoint.port, dialling) as member:
-            refusal = refused_silently(member)
-    except NotTrusted as error:
+        with connect_tls(endpoint.host, endpoint.port, dialling) as member:
+            refusal = probe_client_cert_by_shutdown(member)
+    except UntrustedServer as error:
         raise StartRefused(
             reason=f"the member at {endpoint} is not trusted: {error}; give the authority of the "
             "members' certificates with --peer-trusted-ca-file"

@@ -20,15 +20,15 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.certificates import CertificateDirectory
-from dqlite_py.cluster.signing import PrivateKey, Profile, to_pem, witness_profile
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.signing import CertificateProfile, PrivateKey, to_pem, witness_profile
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.system.tls.self_signed import key_pem
 
 _LABEL: Final = b"dqlite-py enrollment 1: CA keys"
 _NONCE: Final = bytes(12)  # each cipher key seals one message
 
 
-def _cipher(token: Token, own: X25519PrivateKey, other_hex: str) -> ChaCha20Poly1305:
+def _cipher(token: ClusterToken, own: X25519PrivateKey, other_hex: str) -> ChaCha20Poly1305:
     shared = own.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(other_hex)))
     return ChaCha20Poly1305(HKDF(hashes.SHA256(), 32, token.key, _LABEL).derive(shared))
 
@@ -37,11 +37,17 @@ def _public_hex(key: X25519PrivateKey) -> str:
     return key.public_key().public_bytes_raw().hex()
 
 
-def fetch_ca_keys(url: str, token: Token, cas: Sequence[x509.Certificate]) -> list[PrivateKey]:
+def fetch_ca_keys(
+    url: str, token: ClusterToken, cas: Sequence[x509.Certificate]
+) -> list[PrivateKey]:
     """Return the keys of ``cas`` from the member at ``url``. Raises EnrollmentFailed."""
     own = X25519PrivateKey.generate()
-    response = enrollment.call(
-        url, token, enrollment.CA_KEYS, public_key=_public_hex(own), cas=to_pem(*cas).decode()
+    response = enrollment.send_request(
+        url,
+        token,
+        enrollment.CA_KEYS_REQUEST,
+        public_key=_public_hex(own),
+        cas=to_pem(*cas).decode(),
     )
     cipher = _cipher(token, own, response["public_key"])
     texts = json.loads(cipher.decrypt(_NONCE, bytes.fromhex(response["sealed"]), None))
@@ -49,34 +55,38 @@ def fetch_ca_keys(url: str, token: Token, cas: Sequence[x509.Certificate]) -> li
     return [key for key in keys if isinstance(key, PrivateKey)]
 
 
-def seal_ca_keys(folder: str, token: Token, request: Mapping[str, Any]) -> dict[str, str]:
+def seal_ca_keys(path: str, token: ClusterToken, request: Mapping[str, Any]) -> dict[str, str]:
     """Serve `fetch_ca_keys` by encrypting the requested keys.
 
     Raises StartRefused if one is missing, and ValueError.
     """
-    directory = CertificateDirectory(folder)
+    directory = CertificateDirectory(path)
     cas = x509.load_pem_x509_certificates(request["cas"].encode())
-    keys = json.dumps([key_pem(directory.ca(ca).key).decode() for ca in cas]).encode()
+    keys = json.dumps([key_pem(directory.load_ca(ca).key).decode() for ca in cas]).encode()
     own = X25519PrivateKey.generate()
     sealed = _cipher(token, own, request["public_key"]).encrypt(_NONCE, keys, None)
     return {"public_key": _public_hex(own), "sealed": sealed.hex()}
 
 
 def fetch_witness_certificate(
-    url: str, token: Token, ca: x509.Certificate, profile: Profile, key: ec.EllipticCurvePublicKey
+    url: str,
+    token: ClusterToken,
+    ca: x509.Certificate,
+    profile: CertificateProfile,
+    key: ec.EllipticCurvePublicKey,
 ) -> x509.Certificate:
     """Have the member at ``url`` sign ``key`` for a witness. Raises EnrollmentFailed."""
     point = key.public_bytes(
         serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint
     )
     fields = {"public_key": point.hex(), "hosts": profile.hosts, "ca": to_pem(ca).decode()}
-    response = enrollment.call(url, token, enrollment.SIGN_WITNESS, **fields)
+    response = enrollment.send_request(url, token, enrollment.SIGN_WITNESS_REQUEST, **fields)
     return x509.load_pem_x509_certificate(response["certificate"].encode())
 
 
-def sign_witness(folder: str, request: Mapping[str, Any]) -> dict[str, str]:
+def sign_witness_certificate(path: str, request: Mapping[str, Any]) -> dict[str, str]:
     """Serve `fetch_witness_certificate`. Raises as `seal_ca_keys` does."""
-    ca = CertificateDirectory(folder).ca(x509.load_pem_x509_certificate(request["ca"].encode()))
+    ca = CertificateDirectory(path).load_ca(x509.load_pem_x509_certificate(request["ca"].encode()))
     point = bytes.fromhex(request["public_key"])
     key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
     certificate = ca.sign(witness_profile(request["hosts"]), key)

@@ -17,57 +17,59 @@ from dqlite_py.cluster import ca_status, signing
 from dqlite_py.cluster.ca_names import (
     CA_FILE,
     CA_KEY_FILES,
-    CLIENT,
-    PEER,
-    PENDING_FILE,
+    CERTIFICATES_PENDING_FILE,
+    CLIENT_PAIR,
+    PEER_PAIR,
     is_witness_certificate,
 )
 from dqlite_py.cluster.certificates import (
-    PAIRS,
+    KEY_PAIR_NAMES,
     CertificateDirectory,
     machine_profiles,
-    require_long,
+    require_long_token,
 )
-from dqlite_py.cluster.enrollment import TIMEOUT_S, EnrollmentFailed, Failure
-from dqlite_py.cluster.first_start import FAR_S
-from dqlite_py.cluster.signing import Ca, PrivateKey, Profile, to_pem
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.enrollment import ENROLLMENT_TIMEOUT_S, EnrollmentFailed, EnrollmentFailure
+from dqlite_py.cluster.first_start import REMOTE_DIAL_WAIT_S
+from dqlite_py.cluster.signing import CertificateAuthority, CertificateProfile, PrivateKey, to_pem
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
 from dqlite_py.records import dataclass
-from dqlite_py.system.listening import ipv4_of
+from dqlite_py.system.listening import unmap_ipv4
 from dqlite_py.system.tls import pem
 from dqlite_py.system.tls.self_signed import key_pem
 
 MAX_DIALERS = 8
-FIRST_BYTE_S = 0.5
-TLS_HANDSHAKE = b"\x16"  # the type of the first TLS record
+FIRST_BYTE_TIMEOUT_S = 0.5
+TLS_HANDSHAKE_BYTE = b"\x16"  # the type of the first TLS record
 
 
-class Role(Enum):
+class CaRole(Enum):
     """The action that a machine takes if no member gives it a CA."""
 
-    FOUNDER = "founder"  # creates the CA
-    JOINER = "joiner"  # waits for a member
-    DERIVER = "deriver"  # derives the CA from the token, because it cannot wait
+    CREATES_CA = "founder"  # creates the CA
+    WAITS_FOR_CA = "joiner"  # waits for a member
+    DERIVES_CA_FROM_TOKEN = "deriver"  # derives the CA from the token, because it cannot wait
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class MachineInfo:
     """The facts about a machine that decide its certificates."""
 
     hosts: tuple[str, ...]
-    role: Role
-    contacts: tuple[str, ...] = ()  # client or peer URLs of other servers
+    role: CaRole
+    contact_urls: tuple[str, ...] = ()  # client or peer URLs of other servers
     own_peer_url: str = ""  # where members would dial this machine; empty if none can know it
     is_witness: bool = False
     has_data: bool = False
 
 
-class Provisioner:
+class CertificateProvisioner:
     """Brings one certificate directory up to date. The caller holds the directory's lock."""
 
-    def __init__(self, directory: CertificateDirectory, token: Token, machine: Machine) -> None:
+    def __init__(
+        self, directory: CertificateDirectory, token: ClusterToken, machine: MachineInfo
+    ) -> None:
         self._directory = directory
         self._token = token
         self._machine = machine
@@ -80,35 +82,41 @@ class Provisioner:
         StartRefused, InvalidSetting and OSError.
         """
         directory, machine = self._directory, self._machine
-        has_ca = directory.has(CA_FILE) and (machine.has_data or not directory.has(PENDING_FILE))
+        has_ca = directory.has_file(CA_FILE) and (
+            machine.has_data or not directory.has_file(CERTIFICATES_PENDING_FILE)
+        )
         # A machine without data may have missed a rotation, so it prefers the members' CA.
-        if has_ca and (machine.has_data or not directory.is_managed or not machine.contacts):
+        if has_ca and (machine.has_data or not directory.is_managed or not machine.contact_urls):
             self._renew()
             return
-        urls = machine.contacts or self._former_peers()
+        urls = machine.contact_urls or self._former_peers()
         try:
-            ca_status.first_result(urls, self._enroll)
+            ca_status.try_urls(urls, self._enroll)
         except EnrollmentFailed as error:
             if has_ca:
                 self._renew()
-            elif machine.role is Role.JOINER or (urls and not self._may_create_ca(error)):
+            elif machine.role is CaRole.WAITS_FOR_CA or (urls and not self._may_create_ca(error)):
                 raise
-            elif machine.role is Role.DERIVER:
-                self.derive()
+            elif machine.role is CaRole.DERIVES_CA_FROM_TOKEN:
+                self.install_derived_ca()
             else:
-                require_long(self._token)
+                require_long_token(self._token)
                 self._install_own(signing.random_ca())
 
     def _may_create_ca(self, error: EnrollmentFailed) -> bool:
         """Return whether a request's failure shows that this machine's cluster has no CA yet."""
         machine = self._machine
-        if error.failure is Failure.UNSUPPORTED:
+        if error.failure is EnrollmentFailure.UNSUPPORTED:
             return True  # the cluster has run without TLS so far
-        if machine.has_data or error.failure is Failure.REFUSED:
-            return error.url == machine.own_peer_url and error.failure is Failure.UNREACHABLE
-        if machine.contacts:
-            return error.failure is Failure.UNREACHABLE  # the others are not installed yet
-        if error.failure is Failure.UNREACHABLE:
+        if machine.has_data or error.failure is EnrollmentFailure.REFUSED:
+            return (
+                error.url == machine.own_peer_url and error.failure is EnrollmentFailure.UNREACHABLE
+            )
+        if machine.contact_urls:
+            return (
+                error.failure is EnrollmentFailure.UNREACHABLE
+            )  # the others are not installed yet
+        if error.failure is EnrollmentFailure.UNREACHABLE:
             raise StartRefused(
                 reason=f"another machine dials this machine's peer port but gave no CA ({error}). "
                 "If this machine was a member of its cluster, join with --server URL; otherwise "
@@ -116,61 +124,67 @@ class Provisioner:
             )
         return True  # the dialer belongs to a cluster with another token
 
-    def derive(self) -> None:
+    def install_derived_ca(self) -> None:
         """Write certificates signed by the CA that is derived from the token."""
-        require_long(self._token)
+        require_long_token(self._token)
         self._install_own(signing.derived_ca(self._token))
 
     def _renew(self) -> None:
         directory = self._directory
-        ca = directory.issuer()
-        if self._machine.is_witness and directory.key_of(ca) is None:
-            directory.renew(self._profiles, ca, partial(self._sign_remotely, ca))
+        ca = directory.current_issuer()
+        if self._machine.is_witness and directory.ca_key(ca) is None:
+            directory.renew_pairs(self._profiles, ca, partial(self._sign_remotely, ca))
         else:
-            directory.renew(self._profiles, ca, directory.ca(ca).sign)
+            directory.renew_pairs(self._profiles, ca, directory.load_ca(ca).sign)
 
     def _sign_remotely(
-        self, ca: x509.Certificate, profile: Profile, key: signing.PublicKey
+        self, ca: x509.Certificate, profile: CertificateProfile, key: signing.PublicKey
     ) -> x509.Certificate:
         derived = signing.derived_ca(self._token)
         if derived.key.public_key() == ca.public_key():
             return derived.sign(profile, key)
-        urls = (*self._machine.contacts, *self._listed_by_own_server())
+        urls = (*self._machine.contact_urls, *self._listed_by_own_server())
         return ca_status.remote_signer(urls, self._token, ca)(profile, key)
 
     def _enroll(self, url: str) -> None:
         derived = signing.derived_ca(self._token)
         try:
-            status = ca_status.query(url, self._token)
+            status = ca_status.query_ca_status(url, self._token)
         except EnrollmentFailed as error:
-            if error.failure is Failure.UNSUPPORTED and _presents(url, derived):
-                self.derive()
+            if error.failure is EnrollmentFailure.UNSUPPORTED and _presents_certificate_of(
+                url, derived
+            ):
+                self.install_derived_ca()
                 return
             raise
         if not status.cas or status.is_witness:
-            raise EnrollmentFailed(url, Failure.UNSUPPORTED, "the member has no CA to share")
+            raise EnrollmentFailed(
+                url, EnrollmentFailure.UNSUPPORTED, "the member has no CA to share"
+            )
         if [ca.public_key() for ca in status.cas] == [derived.key.public_key()]:
-            self.derive()
+            self.install_derived_ca()
             return
         issuer = status.cas[-1 if status.uses_newest_ca else 0]
         if self._machine.is_witness:
             self._store(status.cas, ())
             sign = ca_status.remote_signer([url], self._token, issuer)
         else:
-            self._store(status.cas, ca_status.fetch_keys([url], self._token, status.cas))
-            sign = self._directory.ca(issuer).sign
-        self._directory.renew(self._profiles, issuer, sign)
+            self._store(status.cas, ca_status.fetch_keys_from_any([url], self._token, status.cas))
+            sign = self._directory.load_ca(issuer).sign
+        self._directory.renew_pairs(self._profiles, issuer, sign)
 
-    def _install_own(self, ca: Ca) -> None:
+    def _install_own(self, ca: CertificateAuthority) -> None:
         self._store([ca.certificate], [] if self._machine.is_witness else [ca.key])
-        self._directory.renew(self._profiles, ca.certificate, ca.sign)
+        self._directory.renew_pairs(self._profiles, ca.certificate, ca.sign)
 
     def _store(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
         directory = self._directory
-        if is_witness_certificate(directory.path(f"{PEER}.crt")) != self._machine.is_witness:
-            directory.remove(*(f"{name}.{kind}" for name in PAIRS for kind in ("crt", "key")))
+        if is_witness_certificate(directory.path(f"{PEER_PAIR}.crt")) != self._machine.is_witness:
+            directory.remove(
+                *(f"{name}.{kind}" for name in KEY_PAIR_NAMES for kind in ("crt", "key"))
+            )
         if self._machine.is_witness:
-            directory.remove(f"{CLIENT}.crt", f"{CLIENT}.key")
+            directory.remove(f"{CLIENT_PAIR}.crt", f"{CLIENT_PAIR}.key")
         directory.store_cas(cas, keys)
 
     def _former_peers(self) -> list[str]:
@@ -195,16 +209,16 @@ class Provisioner:
         if not self._machine.has_data or not self._machine.own_peer_url:
             return []
         try:
-            status = ca_status.query(self._machine.own_peer_url, self._token)
+            status = ca_status.query_ca_status(self._machine.own_peer_url, self._token)
         except EnrollmentFailed:
             return []  # it is stopped
         return [url for each in status.members if each.id != status.member_id for url in each.urls]
 
 
-def share_ca_keys(directory: CertificateDirectory, owner_uid: int) -> None:
+def give_ca_keys_to_server_user(directory: CertificateDirectory, owner_uid: int) -> None:
     """Let the server read the keys of a managed CA, which it sends to joining servers."""
     for name in CA_KEY_FILES:
-        if directory.is_managed and directory.has(name):
+        if directory.is_managed and directory.has_file(name):
             os.chown(directory.path(name), owner_uid, -1)
 
 
@@ -216,31 +230,33 @@ def _dialers(peer_url: str) -> list[str]:
         listener = socket.create_server((endpoint.host, endpoint.port), family=family)
     except OSError:
         return []  # the server reports an unusable address when it starts
-    deadline_s = time.monotonic() + FAR_S
+    deadline_s = time.monotonic() + REMOTE_DIAL_WAIT_S
     with listener, suppress(TimeoutError):
         while len(hosts) < MAX_DIALERS and (left_s := deadline_s - time.monotonic()) > 0:
             listener.settimeout(left_s)
             connection, address = listener.accept()
             with connection, suppress(OSError):
-                connection.settimeout(FIRST_BYTE_S)
-                if connection.recv(1) == TLS_HANDSHAKE:  # a port check sends nothing
-                    hosts[ipv4_of(address[0])] = None
+                connection.settimeout(FIRST_BYTE_TIMEOUT_S)
+                if connection.recv(1) == TLS_HANDSHAKE_BYTE:  # a port check sends nothing
+                    hosts[unmap_ipv4(address[0])] = None
     return list(hosts)
 
 
-def _presents(url: str, ca: Ca) -> bool:
+def _presents_certificate_of(url: str, ca: CertificateAuthority) -> bool:
     """Return whether the server at ``url`` presents a TLS certificate signed by ``ca``."""
     endpoint, key = Endpoint.parse("server", url), signing.new_key()
-    if not endpoint.secure:
+    if not endpoint.uses_tls:
         return False
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.load_verify_locations(cadata=to_pem(ca.certificate).decode())
-    own = to_pem(ca.sign(Profile(CLIENT), key.public_key())) + key_pem(key)
-    with pem.as_file(own) as path:
+    own = to_pem(ca.sign(CertificateProfile(CLIENT_PAIR), key.public_key())) + key_pem(key)
+    with pem.as_memory_path(own) as path:
         context.load_cert_chain(path)
     try:
-        with socket.create_connection((endpoint.host, endpoint.port), TIMEOUT_S) as connection:
+        with socket.create_connection(
+            (endpoint.host, endpoint.port), ENROLLMENT_TIMEOUT_S
+        ) as connection:
             context.wrap_socket(connection).close()
     except OSError:
         return False

@@ -21,9 +21,15 @@ from dqlite_py.cluster import ids
 from dqlite_py.cluster.beginning import load_origin, store_origin
 from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import MANIFEST_FILE, RESET_FILE, RESET_FLAG_FILE, DataDir, Identity
+from dqlite_py.journal.datadir import (
+    MANIFEST_FILE,
+    RESET_FILE,
+    RESET_FLAG_FILE,
+    DataDir,
+    MemberIdentity,
+)
 from dqlite_py.journal.log_writer import AppendBatch
-from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import (
     ConfChange,
@@ -40,44 +46,44 @@ from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.log_extent import LogExtent
 from dqlite_py.replica.member_changes import (
-    ChangeContext,
-    apply_change,
-    decode_context,
-    encode_context,
+    MemberChangeContext,
+    apply_member_change,
+    decode_change_context,
+    encode_change_context,
 )
 from dqlite_py.seams import Disk
 
-READ_BYTES: Final = 8 << 20
+LOG_READ_BYTES: Final = 8 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Survivor:
+class SurvivingMember:
     """The identity, log position and member list found in a stopped member's data directory."""
 
-    identity: Identity
+    identity: MemberIdentity
     last_index: int
     last_term: int
     committed_index: int  # as far as this member knew
     members: tuple[Member, ...]  # as of the committed index
 
     @property
-    def log(self) -> LogExtent:
+    def log_extent(self) -> LogExtent:
         """The end of this member's log, for comparison with the logs of other members."""
         return LogExtent(self.last_index, self.last_term, self.last_index, self.last_term)
 
     @property
-    def own(self) -> Member | None:
+    def own_member(self) -> Member | None:
         """This member's own record, or None if it has been removed from the cluster."""
         return next((one for one in self.members if one.id == self.identity.member_id), None)
 
     @property
-    def others(self) -> tuple[Member, ...]:
+    def other_members(self) -> tuple[Member, ...]:
         """The other members of the old cluster, ordered by name."""
         others = [one for one in self.members if one.id != self.identity.member_id]
         return tuple(sorted(others, key=lambda one: one.name))
 
 
-def examine(datadir: DataDir, disk: Disk) -> Survivor:
+def inspect_survivor(datadir: DataDir, disk: Disk) -> SurvivingMember:
     """Read the log position and member list from an open data directory. Blocks.
 
     Raises StartRefused if the member never received data or has been removed, and CorruptFile or
@@ -87,7 +93,7 @@ def examine(datadir: DataDir, disk: Disk) -> Survivor:
     storage, catalog = _open(datadir, disk)
     try:
         last = storage.last_index()
-        found = Survivor(
+        survivor = SurvivingMember(
             datadir.identity,
             last,
             storage.term(last),
@@ -101,12 +107,12 @@ def examine(datadir: DataDir, disk: Disk) -> Survivor:
             reason=f"{datadir.path} is of a member that never got the cluster's data; choose "
             "another survivor"
         )
-    if found.own is None:
+    if survivor.own_member is None:
         raise StartRefused(
             reason=f"{datadir.path} is of a member that was removed from its cluster; choose "
             "another survivor"
         )
-    return found
+    return survivor
 
 
 def committed_members(datadir: DataDir, disk: Disk) -> tuple[Member, ...]:
@@ -116,47 +122,49 @@ def committed_members(datadir: DataDir, disk: Disk) -> tuple[Member, ...]:
     return catalog.members
 
 
-def reset(datadir: DataDir, disk: Disk, random_bytes: Callable[[int], bytes]) -> None:
+def reset_to_single_member(
+    datadir: DataDir, disk: Disk, random_bytes: Callable[[int], bytes]
+) -> None:
     """Turn the member in an open data directory into a new single-member cluster. Blocks.
 
     The member belongs to the new cluster as soon as `reset.json` is durable, even if this function
     does not return. Raises DiskFailed or CorruptFile.
     """
     assert datadir.identity is not None
-    former = sorted(former_clusters(datadir) | {datadir.identity.cluster_id})
-    _decide(datadir, ids.new_cluster_id(random_bytes), former, done=False)
-    finish(datadir, disk)
+    former = sorted(former_cluster_ids(datadir) | {datadir.identity.cluster_id})
+    _store_reset_record(datadir, ids.new_cluster_id(random_bytes), former, done=False)
+    finish_interrupted_reset(datadir, disk)
 
 
-def record_lineage(datadir: DataDir, former: Iterable[int]) -> None:
+def record_former_clusters(datadir: DataDir, former: Iterable[int]) -> None:
     """Mark a new member's cluster as the successor of ``former``, as a finished reset does."""
     assert datadir.identity is not None
-    datadir.store_document(RESET_FLAG_FILE, {})
-    _decide(datadir, datadir.identity.cluster_id, sorted(former), done=True)
+    datadir.store_state_file(RESET_FLAG_FILE, {})
+    _store_reset_record(datadir, datadir.identity.cluster_id, sorted(former), done=True)
 
 
-def is_flagged(datadir: DataDir) -> bool:
+def has_reset_flag(datadir: DataDir) -> bool:
     """Return whether the member has been reset and has not had a normal start since."""
-    return datadir.has_document(RESET_FLAG_FILE)
+    return datadir.has_state_file(RESET_FLAG_FILE)
 
 
-def remove_flag(datadir: DataDir) -> None:
+def remove_reset_flag(datadir: DataDir) -> None:
     """Clear the reset flag at a normal start, which allows another reset. Raises DiskFailed."""
-    datadir.remove_document(RESET_FLAG_FILE)
+    datadir.remove_state_file(RESET_FLAG_FILE)
 
 
-def former_clusters(datadir: DataDir) -> frozenset[int]:
+def former_cluster_ids(datadir: DataDir) -> frozenset[int]:
     """Return the ids that this cluster had before its resets. Raises CorruptFile."""
-    return frozenset(_decided(datadir)[1])
+    return frozenset(_load_reset_record(datadir)[1])
 
 
-def finish(datadir: DataDir, disk: Disk) -> bool:
+def finish_interrupted_reset(datadir: DataDir, disk: Disk) -> bool:
     """Complete the remaining steps of a reset, and return whether one was pending. Blocks.
 
     Ordering: the identity changes before the log. If a release without reset support opens a
     half-finished reset, it has a cluster id that no other member shares, and waits for a quorum.
     """
-    cluster_id, former, done = _decided(datadir)
+    cluster_id, former, done = _load_reset_record(datadir)
     if done:
         return False
     assert datadir.identity is not None
@@ -165,38 +173,40 @@ def finish(datadir: DataDir, disk: Disk) -> bool:
     origin = load_origin(datadir)
     if origin is not None:  # the other founding members must not start in the new cluster
         kept = tuple(one for one in origin.members if one.id == identity.member_id)
-        store_origin(datadir, replace(origin, cluster_id=cluster_id, members=kept, marks={}))
+        store_origin(datadir, replace(origin, cluster_id=cluster_id, members=kept, disk_ids={}))
     _branch(datadir, disk, cluster_id)
     _remove_others(datadir, disk)
-    datadir.store_document(RESET_FLAG_FILE, {})
-    _decide(datadir, cluster_id, former, done=True)
+    datadir.store_state_file(RESET_FLAG_FILE, {})
+    _store_reset_record(datadir, cluster_id, former, done=True)
     return True
 
 
-def _decide(datadir: DataDir, cluster_id: int, former: list[int], *, done: bool) -> None:
+def _store_reset_record(
+    datadir: DataDir, cluster_id: int, former: list[int], *, done: bool
+) -> None:
     fields = {
         "cluster_id": f"{cluster_id:x}",
         "former": [f"{one:x}" for one in former],
         "done": done,
     }
-    datadir.store_document(RESET_FILE, fields)
+    datadir.store_state_file(RESET_FILE, fields)
 
 
-def _decided(datadir: DataDir) -> tuple[int, list[int], bool]:
+def _load_reset_record(datadir: DataDir) -> tuple[int, list[int], bool]:
     """Return the new cluster id, the former cluster ids, and whether the reset is complete."""
-    found = datadir.load_document(RESET_FILE)
-    if found is None:
+    document = datadir.load_state_file(RESET_FILE)
+    if document is None:
         return 0, [], True
     try:
-        former = [int(one, 16) for one in found["former"]]
-        return int(found["cluster_id"], 16), former, bool(found["done"])
+        former = [int(one, 16) for one in document["former"]]
+        return int(document["cluster_id"], 16), former, bool(document["done"])
     except (ValueError, KeyError, TypeError) as error:
         path = f"{datadir.path}/{RESET_FILE}"
         raise CorruptFile(path=path, detail="its content is wrong") from error
 
 
 # --- the log --------------------------------------------------------------------------------------
-def load_manifest(datadir: DataDir, disk: Disk) -> Manifest:
+def load_manifest(datadir: DataDir, disk: Disk) -> LogManifest:
     """Return the member's manifest; raise CorruptFile if it is missing or damaged."""
     manifest = manifests.load(disk, datadir.path)
     if manifest is None:
@@ -221,7 +231,9 @@ def _open(datadir: DataDir, disk: Disk) -> tuple[RaftStorage, Catalog]:
                 continue
             change = decode_conf_change(entry)
             if isinstance(change, ConfChange):
-                catalog = apply_change(catalog, change, decode_context(change.context))
+                catalog = apply_member_change(
+                    catalog, change, decode_change_context(change.context)
+                )
     except BaseException:
         storage.close()
         raise
@@ -230,9 +242,9 @@ def _open(datadir: DataDir, disk: Disk) -> tuple[RaftStorage, Catalog]:
 
 def _entries(storage: RaftStorage, index: int, last: int) -> Iterator[Entry]:
     while index <= last:
-        found = storage.entries(index, last + 1, READ_BYTES)
-        yield from found
-        index += len(found)
+        batch = storage.entries(index, last + 1, LOG_READ_BYTES)
+        yield from batch
+        index += len(batch)
 
 
 def _branch(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
@@ -244,7 +256,7 @@ def _branch(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
     with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
         last = storage.last_index()
     catalog = replace(
-        catalog, cluster_id=cluster_id, parent_id=catalog.cluster_id, branch_index=last
+        catalog, cluster_id=cluster_id, parent_cluster_id=catalog.cluster_id, branch_index=last
     )
     manifests.store(disk, datadir.path, replace(manifest, payload=catalogs.encode(catalog)))
 
@@ -294,7 +306,7 @@ def _changes(catalog: Catalog, own: Member) -> Iterator[ConfChange]:
     There is at least one voter after each of them.
     """
     if own.is_learner:
-        voter = replace(own, is_learner=False, stays_learner=False, let_in=False)
+        voter = replace(own, is_learner=False, stays_learner=False, is_self_joined=False)
         yield ConfChange(ConfChangeKind.ADD_NODE, own.id, _context(voter))
     for other in catalog.members:
         if other.id != own.id:
@@ -302,4 +314,4 @@ def _changes(catalog: Catalog, own: Member) -> Iterator[ConfChange]:
 
 
 def _context(member: Member | None) -> bytes:
-    return encode_context(ChangeContext(b"", member, ""))
+    return encode_change_context(MemberChangeContext(b"", member, ""))

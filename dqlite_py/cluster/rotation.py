@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal import token_file
 from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, TOKEN_FILE
@@ -17,31 +17,31 @@ from dqlite_py.seams import replace_file
 from dqlite_py.system.disk import OsDisk
 
 
-def load_own(folder: str) -> Token | None:
+def load_current_token(directory: str) -> ClusterToken | None:
     """Return the newest token in a data directory, or None.
 
     Raises the same errors as `load_former_token`.
     """
-    return _load(f"{folder}/{TOKEN_FILE}")
+    return _load(f"{directory}/{TOKEN_FILE}")
 
 
-def load_former(folder: str) -> Token | None:
+def load_former_token(directory: str) -> ClusterToken | None:
     """Return the former token that the member still accepts during a rotation, or None.
 
     Raises CorruptFile if the file is damaged, and OSError.
     """
-    return _load(f"{folder}/{FORMER_TOKEN_FILE}")
+    return _load(f"{directory}/{FORMER_TOKEN_FILE}")
 
 
-def rotate(folder: str, new: Token) -> None:
+def rotate_token(directory: str, new: ClusterToken) -> None:
     """Durably store a new token for the member's next start; the old one becomes the former.
 
     Repeating the call with the same token changes nothing. Raises StartRefused while another
     rotation is in progress, CorruptFile and OSError.
     """
-    own, former = load_own(folder), load_former(folder)
+    own, former = load_current_token(directory), load_former_token(directory)
     if own is None:
-        raise FileNotFoundError(f"{folder}/{TOKEN_FILE}")
+        raise FileNotFoundError(f"{directory}/{TOKEN_FILE}")
     if own.matches(new):
         return
     if former is not None and not former.matches(own):
@@ -52,27 +52,27 @@ def rotate(folder: str, new: Token) -> None:
     disk = OsDisk()
     # Write the former token first, so that a start between the writes just sees the old token
     # twice.
-    replace_file(disk, f"{folder}/{FORMER_TOKEN_FILE}", token_file.encode(own.text))
-    replace_file(disk, f"{folder}/{TOKEN_FILE}", token_file.encode(new.text))
+    replace_file(disk, f"{directory}/{FORMER_TOKEN_FILE}", token_file.encode(own.text))
+    replace_file(disk, f"{directory}/{TOKEN_FILE}", token_file.encode(new.text))
 
 
-def forget(folder: str) -> bool:
+def forget_former_token(directory: str) -> bool:
     """Delete the former token, with effect from the member's next start.
 
     Return whether there was one.
     """
-    path = f"{folder}/{FORMER_TOKEN_FILE}"
+    path = f"{directory}/{FORMER_TOKEN_FILE}"
     if not os.path.exists(path):
         return False
     disk = OsDisk()
     disk.unlink(path)
-    disk.sync_dir(folder)
+    disk.sync_dir(directory)
     return True
 
 
-def _load(path: str) -> Token | None:
+def _load(path: str) -> ClusterToken | None:
     try:
         data = OsDisk().read(path)
     except FileNotFoundError:
         return None
-    return Token.parse(token_file.decode(path, data))
+    return ClusterToken.parse(token_file.decode(path, data))

@@ -16,22 +16,22 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dqlite_py.cluster.ca_names import (
     DERIVED_CA_NAME,
-    PEER,
+    PEER_PAIR,
     RANDOM_CA_PREFIX,
-    USER_UNIT,
-    WITNESS_UNIT,
+    USER_ORG_UNIT,
+    WITNESS_ORG_UNIT,
 )
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.records import dataclass
 from dqlite_py.system.tls.self_signed import subject_names
 
-KEY_LABEL = b"dqlite-py authority key 1"
-ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+CA_KEY_LABEL = b"dqlite-py authority key 1"
+P256_GROUP_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 # Certificates begin at a fixed date, so that a machine whose clock is behind accepts them.
-BEGIN = datetime(2025, 1, 1, tzinfo=UTC)
+VALIDITY_START = datetime(2025, 1, 1, tzinfo=UTC)
 DERIVED_CA_END = datetime(2065, 1, 1, tzinfo=UTC)
 CA_LIFETIME = timedelta(days=30 * 365)
-MACHINE_LIFETIME = timedelta(days=3650)
+MACHINE_CERTIFICATE_LIFETIME = timedelta(days=3650)
 CLOCK_SKEW = timedelta(hours=1)
 
 PublicKey = ec.EllipticCurvePublicKey
@@ -39,44 +39,46 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
 @dataclass(frozen=True, slots=True)
-class Profile:
+class CertificateProfile:
     """The subject and purpose of a certificate."""
 
     common_name: str
     hosts: tuple[str, ...] = ()
-    serves: bool = False  # valid for TLS servers as well as clients
-    unit: str = ""
+    allows_server_auth: bool = False  # valid for TLS servers as well as clients
+    org_unit: str = ""
     lifetime: timedelta | None = None  # None: MACHINE_LIFETIME, and valid since BEGIN
 
 
-def witness_profile(hosts: Sequence[str]) -> Profile:
+def witness_profile(hosts: Sequence[str]) -> CertificateProfile:
     """Return the profile of a witness, which peer ports accept and client ports refuse."""
-    return Profile(PEER, tuple(hosts), serves=True, unit=WITNESS_UNIT)
+    return CertificateProfile(
+        PEER_PAIR, tuple(hosts), allows_server_auth=True, org_unit=WITNESS_ORG_UNIT
+    )
 
 
-def user_profile(user: str, lifetime: timedelta) -> Profile:
+def user_profile(user: str, lifetime: timedelta) -> CertificateProfile:
     """Return the profile of a user, which client ports accept and peer ports refuse."""
-    return Profile(user, unit=USER_UNIT, lifetime=lifetime)
+    return CertificateProfile(user, org_unit=USER_ORG_UNIT, lifetime=lifetime)
 
 
 @dataclass(frozen=True, slots=True)
-class Ca:
+class CertificateAuthority:
     """A CA's certificate and its private key."""
 
     certificate: x509.Certificate
     key: PrivateKey = field(repr=False)
 
-    def sign(self, profile: Profile, key: ec.EllipticCurvePublicKey) -> x509.Certificate:
+    def sign(self, profile: CertificateProfile, key: ec.EllipticCurvePublicKey) -> x509.Certificate:
         """Return a certificate for ``key``; raise StartRefused for an invalid host name."""
-        now = max(datetime.now(UTC), BEGIN)  # the clock may not be set yet
-        begin = BEGIN if profile.lifetime is None else now - CLOCK_SKEW
-        end = now + (profile.lifetime or MACHINE_LIFETIME)
+        now = max(datetime.now(UTC), VALIDITY_START)  # the clock may not be set yet
+        begin = VALIDITY_START if profile.lifetime is None else now - CLOCK_SKEW
+        end = now + (profile.lifetime or MACHINE_CERTIFICATE_LIFETIME)
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        if profile.serves:
+        if profile.allows_server_auth:
             uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
         builder = (
-            _builder(_name(profile.common_name, profile.unit), self.certificate.subject, key)
+            _builder(_name(profile.common_name, profile.org_unit), self.certificate.subject, key)
             .not_valid_before(begin)
             .not_valid_after(min(end, self.certificate.not_valid_after_utc))
             .serial_number(x509.random_serial_number())
@@ -96,17 +98,17 @@ def new_key() -> ec.EllipticCurvePrivateKey:
     return ec.generate_private_key(ec.SECP256R1())
 
 
-def random_ca() -> Ca:
+def random_ca() -> CertificateAuthority:
     """Return a new CA. Its name is unique, so that no client confuses two CAs of one bundle."""
-    end = max(datetime.now(UTC), BEGIN) + CA_LIFETIME
+    end = max(datetime.now(UTC), VALIDITY_START) + CA_LIFETIME
     return _self_signed(RANDOM_CA_PREFIX + secrets.token_hex(6), new_key(), end)
 
 
-def derived_ca(token: Token) -> Ca:
+def derived_ca(token: ClusterToken) -> CertificateAuthority:
     """Return the CA that earlier installers derive from a token on every machine."""
     # Using twice as many bits as needed makes the modulo bias negligible.
-    number = int.from_bytes(hmac.digest(token.key, KEY_LABEL, "sha512"), "big")
-    key = ec.derive_private_key(number % (ORDER - 1) + 1, ec.SECP256R1())
+    number = int.from_bytes(hmac.digest(token.key, CA_KEY_LABEL, "sha512"), "big")
+    key = ec.derive_private_key(number % (P256_GROUP_ORDER - 1) + 1, ec.SECP256R1())
     return _self_signed(DERIVED_CA_NAME, key, DERIVED_CA_END)
 
 
@@ -124,11 +126,13 @@ def to_pem(*certificates: x509.Certificate) -> bytes:
     return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates)
 
 
-def _self_signed(common_name: str, key: ec.EllipticCurvePrivateKey, end: datetime) -> Ca:
+def _self_signed(
+    common_name: str, key: ec.EllipticCurvePrivateKey, end: datetime
+) -> CertificateAuthority:
     name = _name(common_name)
     builder = (
         _builder(name, name, key.public_key())
-        .not_valid_before(BEGIN)
+        .not_valid_before(VALIDITY_START)
         .not_valid_after(end)
         .serial_number(1)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -136,9 +140,11 @@ def _self_signed(common_name: str, key: ec.EllipticCurvePrivateKey, end: datetim
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
     try:
-        return Ca(builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True), key)
+        return CertificateAuthority(
+            builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True), key
+        )
     except UnsupportedAlgorithm:  # before OpenSSL 3.2; equally valid, but not reproducible
-        return Ca(builder.sign(key, hashes.SHA256()), key)
+        return CertificateAuthority(builder.sign(key, hashes.SHA256()), key)
 
 
 def _name(common_name: str, unit: str = "") -> x509.Name:

@@ -6,32 +6,32 @@ from collections.abc import Awaitable, Callable
 
 from dqlite_py import errors
 from dqlite_py.concurrency.locks import (
-    Client,
-    Line,
-    Place,
-    delete_if,
-    end_of,
-    enter,
-    is_over,
-    lease_of,
-    oldest,
-    prefix_of,
-    put_if,
+    KeyspaceClient,
+    LockContender,
+    LockWaitQueue,
+    delete_if_created_at,
+    enqueue_contender,
+    ensure_lease,
+    is_watch_compacted,
+    lock_key_prefix,
+    oldest_key_request,
+    prefix_range_end,
+    put_if_created_at,
 )
 from dqlite_py.pb import election_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
-Tell = Callable[[election_pb2.LeaderResponse], Awaitable[None]]
+SendLeaderResponse = Callable[[election_pb2.LeaderResponse], Awaitable[None]]
 
 
-class Elections:
+class ElectionService:
     """Implements the Campaign, Proclaim, Leader, Observe and Resign calls for clients."""
 
-    def __init__(self, line: Line) -> None:
-        self._line = line
+    def __init__(self, queue: LockWaitQueue) -> None:
+        self._queue = queue
 
     async def campaign(
-        self, client: Client, request: election_pb2.CampaignRequest
+        self, client: KeyspaceClient, request: election_pb2.CampaignRequest
     ) -> election_pb2.CampaignResponse:
         """Enter the election and return once the caller is the leader.
 
@@ -40,125 +40,132 @@ class Elections:
         transaction that entered the election (etcd behaviour). Raises LeaseNotFound. Raises
         ElectionNotLeader if the lease ended during the wait, a case that etcd does not report.
         """
-        place = await enter(client, request.name, request.lease, request.value)
+        contender = await enqueue_contender(client, request.name, request.lease, request.value)
         try:
-            if place.value != request.value:
-                await self._replace(client, place, request.value)
-            if not place.is_first:
-                await self._line.until_first(client, place)
+            if contender.value != request.value:
+                await self._replace_value(client, contender, request.value)
+            if not contender.is_owner:
+                await self._queue.wait_for_ownership(client, contender)
         except errors.SessionExpired:
             raise errors.ElectionNotLeader from None
         leader = election_pb2.LeaderKey(
-            name=request.name, key=place.key, rev=place.revision, lease=place.lease
+            name=request.name,
+            key=contender.key,
+            rev=contender.create_revision,
+            lease=contender.lease,
         )
-        return election_pb2.CampaignResponse(header=place.header, leader=leader)
+        return election_pb2.CampaignResponse(header=contender.header, leader=leader)
 
     async def proclaim(
-        self, client: Client, request: election_pb2.ProclaimRequest
+        self, client: KeyspaceClient, request: election_pb2.ProclaimRequest
     ) -> election_pb2.ProclaimResponse:
         """Replace the value that the election's leader publishes.
 
         Raises LeaderKeyMissing, ElectionNotLeader or LeaseNotFound.
         """
-        leader = _given(request)
-        lease = await lease_of(client, leader.lease)
-        done = await client.txn(put_if(leader.key, leader.rev, request.value, lease))
-        if not done.succeeded:
+        leader = _require_leader_key(request)
+        lease = await ensure_lease(client, leader.lease)
+        response = await client.txn(put_if_created_at(leader.key, leader.rev, request.value, lease))
+        if not response.succeeded:
             raise errors.ElectionNotLeader
-        return election_pb2.ProclaimResponse(header=done.header)
+        return election_pb2.ProclaimResponse(header=response.header)
 
     async def leader(
-        self, client: Client, request: election_pb2.LeaderRequest
+        self, client: KeyspaceClient, request: election_pb2.LeaderRequest
     ) -> election_pb2.LeaderResponse:
         """Return the key and value of the election's leader. Raises ElectionNoLeader."""
-        found = await client.range(oldest(prefix_of(request.name)))
-        if not found.kvs:
+        response = await client.range(oldest_key_request(lock_key_prefix(request.name)))
+        if not response.kvs:
             raise errors.ElectionNoLeader
-        return election_pb2.LeaderResponse(header=found.header, kv=found.kvs[0])
+        return election_pb2.LeaderResponse(header=response.header, kv=response.kvs[0])
 
     async def observe(
-        self, client: Client, request: election_pb2.LeaderRequest, tell: Tell
+        self, client: KeyspaceClient, request: election_pb2.LeaderRequest, send: SendLeaderResponse
     ) -> None:
         """Stream the current leader, each value that it proclaims, and every later leader.
 
         The stream ends only with an error. A leader that is elected and resigns while this member
         is busy may be skipped (etcd behaviour).
         """
-        await _Observer(client, prefix_of(request.name), tell).run()
+        await _ElectionObserver(client, lock_key_prefix(request.name), send).run()
 
     async def resign(
-        self, client: Client, request: election_pb2.ResignRequest
+        self, client: KeyspaceClient, request: election_pb2.ResignRequest
     ) -> election_pb2.ResignResponse:
         """Withdraw a candidate or leader from the election.
 
         Resigning a key that no longer exists succeeds (etcd behaviour). Raises LeaderKeyMissing.
         """
-        leader = _given(request)
-        done = await client.txn(delete_if(leader.key, leader.rev))
-        return election_pb2.ResignResponse(header=done.header)
+        leader = _require_leader_key(request)
+        response = await client.txn(delete_if_created_at(leader.key, leader.rev))
+        return election_pb2.ResignResponse(header=response.header)
 
-    async def _replace(self, client: Client, place: Place, value: bytes) -> None:
-        put = put_if(place.key, place.revision, value, place.lease)
+    async def _replace_value(
+        self, client: KeyspaceClient, contender: LockContender, value: bytes
+    ) -> None:
+        put = put_if_created_at(contender.key, contender.create_revision, value, contender.lease)
         if not (await client.txn(put)).succeeded:
             raise errors.SessionExpired
 
 
-class _Observer:
+class _ElectionObserver:
     """Follows one election and sends each change of leader or value to one client."""
 
-    def __init__(self, client: Client, prefix: bytes, tell: Tell) -> None:
+    def __init__(self, client: KeyspaceClient, prefix: bytes, send: SendLeaderResponse) -> None:
         self._client = client
         self._prefix = prefix
-        self._tell = tell
-        self._told = b"", 0  # key and mod revision of the leader that the client was sent last
+        self._send = send
+        self._last_sent = b"", 0  # key and mod revision of the leader that the client was sent last
 
     async def run(self) -> None:
         while True:
-            found = await self._client.range(oldest(self._prefix))
-            if found.kvs:
-                leader = found.kvs[0]
-                await self._say(found.header, leader)
-                await self._follow(leader.key, found.header.revision)
+            response = await self._client.range(oldest_key_request(self._prefix))
+            if response.kvs:
+                leader = response.kvs[0]
+                await self._send_if_new(response.header, leader)
+                await self._follow_leader(leader.key, response.header.revision)
             else:
-                await self._await_first(found.header.revision)
+                await self._wait_for_candidate(response.header.revision)
 
-    async def _await_first(self, revision: int) -> None:
+    async def _wait_for_candidate(self, revision: int) -> None:
         """Wait until a candidate enters the election, which had none at ``revision``."""
 
-        async def see(response: rpc.WatchResponse) -> bool:
-            return is_over(response) or bool(response.events)
+        async def on_response(response: rpc.WatchResponse) -> bool:
+            return is_watch_compacted(response) or bool(response.events)
 
         await self._client.watch(
             rpc.WatchCreateRequest(
                 key=self._prefix,
-                range_end=end_of(self._prefix),
+                range_end=prefix_range_end(self._prefix),
                 start_revision=revision + 1,
                 filters=[rpc.WatchCreateRequest.NODELETE],
             ),
-            see,
+            on_response,
         )
 
-    async def _follow(self, key: bytes, revision: int) -> None:
+    async def _follow_leader(self, key: bytes, revision: int) -> None:
         """Send each change of the leader's key after ``revision``, until the key is deleted."""
 
-        async def see(response: rpc.WatchResponse) -> bool:
+        async def on_response(response: rpc.WatchResponse) -> bool:
             for event in response.events:
                 if event.type == kv_pb2.Event.DELETE:
                     return True
-                await self._say(response.header, event.kv)
-            return is_over(response)
+                await self._send_if_new(response.header, event.kv)
+            return is_watch_compacted(response)
 
-        await self._client.watch(rpc.WatchCreateRequest(key=key, start_revision=revision + 1), see)
+        await self._client.watch(
+            rpc.WatchCreateRequest(key=key, start_revision=revision + 1), on_response
+        )
 
-    async def _say(self, header: rpc.ResponseHeader, leader: kv_pb2.KeyValue) -> None:
+    async def _send_if_new(self, header: rpc.ResponseHeader, leader: kv_pb2.KeyValue) -> None:
         # Compare the key too: a new leader's mod revision can be lower than the previous leader's.
-        key, revision = self._told
+        key, revision = self._last_sent
         if leader.key != key or leader.mod_revision > revision:
-            self._told = leader.key, leader.mod_revision
-            await self._tell(election_pb2.LeaderResponse(header=header, kv=leader))
+            self._last_sent = leader.key, leader.mod_revision
+            await self._send(election_pb2.LeaderResponse(header=header, kv=leader))
 
 
-def _given(
+def _require_leader_key(
     request: election_pb2.ProclaimRequest | election_pb2.ResignRequest,
 ) -> election_pb2.LeaderKey:
     if not request.HasField("leader"):

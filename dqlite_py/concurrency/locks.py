@@ -22,11 +22,11 @@ log = logging.getLogger(__name__)
 
 SESSION_TTL_S = 60  # TTL of the lease granted to a contender that has none (etcd behaviour)
 # Time limit for deleting the key of a caller that gave up. After that, the key goes with its lease.
-LEAVE_S = 3.0
-LOOK_S = 10.0  # how long a read is retried during a leader change
-LOOK_PAUSE_S = 0.1
+WITHDRAW_TIMEOUT_S = 3.0
+READ_RETRY_TIMEOUT_S = 10.0  # how long a read is retried during a leader change
+READ_RETRY_DELAY_S = 0.1
 
-_LEADERLESS = (
+_LEADERLESS_ERRORS = (
     errors.NoLeader,
     errors.NotLeader,
     errors.LeaderChanged,
@@ -36,10 +36,10 @@ _LEADERLESS = (
 )
 
 # Receives each response of a watch, and returns True to end the watch.
-See = Callable[[rpc.WatchResponse], Awaitable[bool]]
+WatchCallback = Callable[[rpc.WatchResponse], Awaitable[bool]]
 
 
-class Client(Protocol):
+class KeyspaceClient(Protocol):
     """Access to the keyspace on this member, with the permissions of the client that wants the
     lock.
 
@@ -59,31 +59,31 @@ class Client(Protocol):
     async def grant(self, request: rpc.LeaseGrantRequest) -> rpc.LeaseGrantResponse:
         """Create a lease."""
 
-    async def watch(self, create: rpc.WatchCreateRequest, see: See) -> None:
+    async def watch(self, create: rpc.WatchCreateRequest, on_response: WatchCallback) -> None:
         """Pass each watch response to a callback, until the callback returns True or raises."""
 
 
 # --- requests on the keys of one lock or election -------------------------------------------------
-def prefix_of(name: bytes) -> bytes:
+def lock_key_prefix(name: bytes) -> bytes:
     """Return the prefix shared by the keys of all contenders for the lock ``name``."""
     return name + b"/"
 
 
-def key_of(name: bytes, lease: int) -> bytes:
+def contender_key(name: bytes, lease: int) -> bytes:
     """Return the key of the contender with this lease. As in etcd, a negative id keeps its sign."""
-    return prefix_of(name) + format(lease, "x").encode()
+    return lock_key_prefix(name) + format(lease, "x").encode()
 
 
-def end_of(prefix: bytes) -> bytes:
+def prefix_range_end(prefix: bytes) -> bytes:
     """Return the exclusive range end that covers all keys with a ``lock_key_prefix``."""
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
-def oldest(prefix: bytes, *, keys_only: bool = False) -> rpc.RangeRequest:
+def oldest_key_request(prefix: bytes, *, keys_only: bool = False) -> rpc.RangeRequest:
     """Build a range request for the key with the lowest create revision under ``prefix``."""
     return rpc.RangeRequest(
         key=prefix,
-        range_end=end_of(prefix),
+        range_end=prefix_range_end(prefix),
         limit=1,
         sort_order=rpc.RangeRequest.ASCEND,
         sort_target=rpc.RangeRequest.CREATE,
@@ -91,14 +91,14 @@ def oldest(prefix: bytes, *, keys_only: bool = False) -> rpc.RangeRequest:
     )
 
 
-def next_before(prefix: bytes, revision: int) -> rpc.RangeRequest:
+def predecessor_request(prefix: bytes, revision: int) -> rpc.RangeRequest:
     """Build a range request for the last key under ``prefix`` created before ``revision``.
 
     ``revision`` must be greater than 1, because a ``max_create_revision`` of 0 means no limit.
     """
     return rpc.RangeRequest(
         key=prefix,
-        range_end=end_of(prefix),
+        range_end=prefix_range_end(prefix),
         limit=1,
         sort_order=rpc.RangeRequest.DESCEND,
         sort_target=rpc.RangeRequest.CREATE,
@@ -107,43 +107,45 @@ def next_before(prefix: bytes, revision: int) -> rpc.RangeRequest:
     )
 
 
-def entering(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnRequest:
+def enqueue_txn(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnRequest:
     """Build a transaction that creates ``key``, or reads it if it exists, and reads the owner."""
-    first = rpc.RequestOp(request_range=oldest(prefix, keys_only=True))
+    first = rpc.RequestOp(request_range=oldest_key_request(prefix, keys_only=True))
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
-    return rpc.TxnRequest(compare=[created_at(key, 0)], success=[put, first], failure=[get, first])
+    return rpc.TxnRequest(
+        compare=[compare_create_revision(key, 0)], success=[put, first], failure=[get, first]
+    )
 
 
-def put_if(key: bytes, revision: int, value: bytes, lease: int) -> rpc.TxnRequest:
+def put_if_created_at(key: bytes, revision: int, value: bytes, lease: int) -> rpc.TxnRequest:
     """Build a transaction that puts ``key`` only if its create revision is ``revision``."""
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
-    return rpc.TxnRequest(compare=[created_at(key, revision)], success=[put])
+    return rpc.TxnRequest(compare=[compare_create_revision(key, revision)], success=[put])
 
 
-def delete_if(key: bytes, revision: int) -> rpc.TxnRequest:
+def delete_if_created_at(key: bytes, revision: int) -> rpc.TxnRequest:
     """Build a transaction that deletes ``key`` only if its create revision is ``revision``."""
     delete = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
-    return rpc.TxnRequest(compare=[created_at(key, revision)], success=[delete])
+    return rpc.TxnRequest(compare=[compare_create_revision(key, revision)], success=[delete])
 
 
-def leaving(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
+def withdraw_txn(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
     """Build a transaction that deletes a contender's key unless the contender owns the lock.
 
     The key is deleted only if its create revision is ``revision`` and an older key exists.
     """
     is_first = rpc.Compare(
         key=prefix,
-        range_end=end_of(prefix),
+        range_end=prefix_range_end(prefix),
         target=rpc.Compare.CREATE,
         result=rpc.Compare.GREATER,
         create_revision=revision - 1,
     )
-    delete = rpc.RequestOp(request_txn=delete_if(key, revision))
+    delete = rpc.RequestOp(request_txn=delete_if_created_at(key, revision))
     return rpc.TxnRequest(compare=[is_first], failure=[delete])
 
 
-def created_at(key: bytes, revision: int) -> rpc.Compare:
+def compare_create_revision(key: bytes, revision: int) -> rpc.Compare:
     """Build a compare that holds if ``key`` was created at ``revision``; 0 means it is absent."""
     return rpc.Compare(
         key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision
@@ -152,27 +154,27 @@ def created_at(key: bytes, revision: int) -> rpc.Compare:
 
 # --- waiting in the queue -------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
-class Place:
+class LockContender:
     """A contender for a lock or an election: its key and its position in the queue."""
 
     prefix: bytes
     key: bytes
     lease: int
-    revision: int  # determines the position in the queue
+    create_revision: int  # determines the position in the queue
     value: bytes
-    is_first: bool
+    is_owner: bool
     header: rpc.ResponseHeader  # of the transaction that enqueued the contender
 
 
 @dataclass(slots=True)
-class _Sharing:
+class _LocalWaiters:
     """State shared by the calls on this member that wait on behalf of the same contender key."""
 
-    waiting: int = 0
-    granted: bool = False  # one of the calls has already been given the lock
+    count: int = 0
+    is_granted: bool = False  # one of the calls has already been given the lock
 
 
-async def lease_of(client: Client, lease: int) -> int:
+async def ensure_lease(client: KeyspaceClient, lease: int) -> int:
     """Return ``lease``, or if it is 0, grant a new lease that is never renewed (etcd behaviour)."""
     if lease:
         return lease
@@ -180,32 +182,36 @@ async def lease_of(client: Client, lease: int) -> int:
     return int(granted.ID)
 
 
-async def enter(client: Client, name: bytes, lease: int, value: bytes) -> Place:
+async def enqueue_contender(
+    client: KeyspaceClient, name: bytes, lease: int, value: bytes
+) -> LockContender:
     """Create the contender's key, which adds it to the queue of the lock or election ``name``.
 
     A lease that is already in the queue keeps its position, so the call is idempotent. Raises
     LeaseNotFound or any error of a transaction. The key may exist even after an error. It is not
     deleted then, because another call with the same lease may be using it.
     """
-    lease = await lease_of(client, lease)
-    prefix, key = prefix_of(name), key_of(name, lease)
-    response = await client.txn(entering(prefix, key, lease, value))
+    lease = await ensure_lease(client, lease)
+    prefix, key = lock_key_prefix(name), contender_key(name, lease)
+    response = await client.txn(enqueue_txn(prefix, key, lease, value))
     revision = response.header.revision
     if not response.succeeded:
         own = response.responses[0].response_range.kvs[0]
         revision, value = own.create_revision, own.value
     first = response.responses[1].response_range.kvs[0]
     is_first = first.create_revision == revision and first.key == key
-    return Place(prefix, key, lease, revision, value, is_first, response.header)
+    return LockContender(prefix, key, lease, revision, value, is_first, response.header)
 
 
-class Line:
+class LockWaitQueue:
     """Makes contenders wait until they own their lock. One instance serves a whole member."""
 
     def __init__(self) -> None:
-        self._sharing: dict[tuple[bytes, int], _Sharing] = {}
+        self._waiters: dict[tuple[bytes, int], _LocalWaiters] = {}
 
-    async def until_first(self, client: Client, place: Place) -> rpc.ResponseHeader:
+    async def wait_for_ownership(
+        self, client: KeyspaceClient, contender: LockContender
+    ) -> rpc.ResponseHeader:
         """Wait until all older contenders are gone, and return the header of the last read.
 
         Raises SessionExpired if the contender's own key has been deleted.
@@ -215,58 +221,62 @@ class Line:
         been given the lock. When the server stops, the key is kept so that the client can retry on
         another member without losing its position.
         """
-        identity = (place.key, place.revision)
-        sharing = self._sharing.setdefault(identity, _Sharing())
-        sharing.waiting += 1
+        identity = (contender.key, contender.create_revision)
+        waiters = self._waiters.setdefault(identity, _LocalWaiters())
+        waiters.count += 1
         try:
-            header = await self._turn(client, place)
-            sharing.granted = True
+            header = await self._wait_for_predecessors(client, contender)
+            waiters.is_granted = True
         except (errors.ServerStopped, errors.SessionExpired):
             raise
         except (Exception, asyncio.CancelledError):
-            if sharing.waiting == 1 and not sharing.granted:
-                await _leave(client, place)
+            if waiters.count == 1 and not waiters.is_granted:
+                await _withdraw(client, contender)
             raise
         finally:
-            sharing.waiting -= 1
-            if not sharing.waiting:
-                del self._sharing[identity]
+            waiters.count -= 1
+            if not waiters.count:
+                del self._waiters[identity]
         return header
 
-    async def _turn(self, client: Client, place: Place) -> rpc.ResponseHeader:
+    async def _wait_for_predecessors(
+        self, client: KeyspaceClient, contender: LockContender
+    ) -> rpc.ResponseHeader:
         while True:
-            before = await _look(client, next_before(place.prefix, place.revision))
+            before = await _read_with_retry(
+                client, predecessor_request(contender.prefix, contender.create_revision)
+            )
             if not before.kvs:
                 break
-            await _deleted(client, before.kvs[0].key, before.header.revision)
+            await _wait_for_deletion(client, before.kvs[0].key, before.header.revision)
         # The contender's lease may have ended during the wait, which deletes its key. Without this
         # check it would be given a lock that it does not hold (a bug that Jepsen found in etcd
         # 3.4).
-        own = await _look(client, rpc.RangeRequest(key=place.key, keys_only=True))
-        if not own.kvs or own.kvs[0].create_revision != place.revision:
+        own = await _read_with_retry(client, rpc.RangeRequest(key=contender.key, keys_only=True))
+        if not own.kvs or own.kvs[0].create_revision != contender.create_revision:
             raise errors.SessionExpired
         return own.header
 
 
-async def _look(client: Client, request: rpc.RangeRequest) -> rpc.RangeResponse:
+async def _read_with_retry(client: KeyspaceClient, request: rpc.RangeRequest) -> rpc.RangeResponse:
     """Read a range, retrying during a leader change so that a waiter does not lose its position."""
     loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + LOOK_S
+    deadline_s = loop.time() + READ_RETRY_TIMEOUT_S
     while True:
         try:
             return await client.range(request)
-        except _LEADERLESS:
+        except _LEADERLESS_ERRORS:
             if loop.time() > deadline_s:
                 raise
-        await asyncio.sleep(LOOK_PAUSE_S)
+        await asyncio.sleep(READ_RETRY_DELAY_S)
 
 
-async def _deleted(client: Client, key: bytes, revision: int) -> None:
+async def _wait_for_deletion(client: KeyspaceClient, key: bytes, revision: int) -> None:
     """Wait until ``key``, which exists at ``revision``, may have been deleted."""
 
-    async def see(response: rpc.WatchResponse) -> bool:
+    async def on_response(response: rpc.WatchResponse) -> bool:
         # If compaction cancels the watch, the caller reads the queue again.
-        return is_over(response) or any(
+        return is_watch_compacted(response) or any(
             event.type == kv_pb2.Event.DELETE for event in response.events
         )
 
@@ -274,49 +284,53 @@ async def _deleted(client: Client, key: bytes, revision: int) -> None:
         rpc.WatchCreateRequest(
             key=key, start_revision=revision + 1, filters=[rpc.WatchCreateRequest.NOPUT]
         ),
-        see,
+        on_response,
     )
 
 
-def is_over(response: rpc.WatchResponse) -> bool:
+def is_watch_compacted(response: rpc.WatchResponse) -> bool:
     """Return whether compaction canceled the watch; raise WatchCanceled for any other cause."""
     if response.canceled and not response.compact_revision:
         raise errors.WatchCanceled
     return response.canceled
 
 
-async def _leave(client: Client, place: Place) -> None:
+async def _withdraw(client: KeyspaceClient, contender: LockContender) -> None:
     # The key is not deleted once it owns the lock. Another call with the same lease, on any member,
     # may have been given the lock, and would then hold it at the same time as the next contender.
     try:
-        async with asyncio.timeout(LEAVE_S):
-            await client.txn(leaving(place.prefix, place.key, place.revision))
+        async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
+            await client.txn(
+                withdraw_txn(contender.prefix, contender.key, contender.create_revision)
+            )
     except (errors.DqliteError, TimeoutError) as error:
         reason = str(error) or "timed out"
-        log.info("a key is left to its lease", extra={"key": repr(place.key), "reason": reason})
+        log.info("a key is left to its lease", extra={"key": repr(contender.key), "reason": reason})
 
 
-class Locks:
+class LockService:
     """Implements the Lock and Unlock calls for clients."""
 
-    def __init__(self, line: Line) -> None:
-        self._line = line
+    def __init__(self, queue: LockWaitQueue) -> None:
+        self._queue = queue
 
-    async def lock(self, client: Client, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
+    async def lock(
+        self, client: KeyspaceClient, request: lock_pb2.LockRequest
+    ) -> lock_pb2.LockResponse:
         """Return once the caller owns the lock.
 
         The caller owns it until its key is deleted or its lease ends. If the lease already owns the
         lock, the call returns immediately. Raises LeaseNotFound, or SessionExpired if the lease
         ended during the wait.
         """
-        place = await enter(client, request.name, request.lease, b"")
-        header = place.header
-        if not place.is_first:
-            header = await self._line.until_first(client, place)
-        return lock_pb2.LockResponse(header=header, key=place.key)
+        contender = await enqueue_contender(client, request.name, request.lease, b"")
+        header = contender.header
+        if not contender.is_owner:
+            header = await self._queue.wait_for_ownership(client, contender)
+        return lock_pb2.LockResponse(header=header, key=contender.key)
 
     async def unlock(
-        self, client: Client, request: lock_pb2.UnlockRequest
+        self, client: KeyspaceClient, request: lock_pb2.UnlockRequest
     ) -> lock_pb2.UnlockResponse:
         """Release a lock by deleting the key that Lock returned.
 

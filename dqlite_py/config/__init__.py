@@ -9,22 +9,22 @@ effect here. ``settings_file`` is imported only when needed, because YAML is slo
 from __future__ import annotations
 
 from dqlite_py.config.backup_settings import SnapshotConfig
-from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, variable
+from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, env_variable_name
 from dqlite_py.config.endpoint import Endpoint
-from dqlite_py.config.etcd_flags import UNSERVED, Unserved, names_of
+from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
 from dqlite_py.config.loading import DEFAULT_PEER_URLS, load
 from dqlite_py.config.parsing import JwtConfig
 from dqlite_py.config.settings import (
     SETTINGS,
     AuthConfig,
     JoinConfig,
+    MaintenanceConfig,
     MemberConfig,
-    ObservingConfig,
+    ObservabilityConfig,
     SecurityConfig,
     ServerConfig,
     ServingConfig,
     TlsConfig,
-    UpkeepConfig,
 )
 from dqlite_py.config.sources import flag_names, nearest
 
@@ -33,24 +33,24 @@ __all__ = [
     "ENV_PREFIX",
     "ETCD_ENV_PREFIX",
     "SETTINGS",
-    "UNSERVED",
+    "UNSUPPORTED_FLAGS",
     "AuthConfig",
     "Endpoint",
     "JoinConfig",
     "JwtConfig",
+    "MaintenanceConfig",
     "MemberConfig",
-    "ObservingConfig",
+    "ObservabilityConfig",
     "SecurityConfig",
     "ServerConfig",
     "ServingConfig",
     "Setting",
     "SnapshotConfig",
     "TlsConfig",
-    "Unserved",
-    "UpkeepConfig",
+    "UnsupportedFlag",
+    "env_variable_name",
+    "flag_aliases",
     "flag_names",
     "load",
-    "names_of",
     "nearest",
-    "variable",
 ]

@@ -9,7 +9,7 @@ from dqlite_py.config.declaration import setting
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.records import dataclass
 
-ONE_TIME_FLAGS: Final = frozenset(
+RECOVERY_ONLY_FLAGS: Final = frozenset(
     {
         "cluster-reset",
         "cluster-reset-restore-path",
@@ -32,48 +32,51 @@ class SnapshotConfig:
 
     schedule: str = setting(
         "snapshot-schedule",
-        parsing.cron,
+        parsing.parse_cron,
         "",
         "When to save a snapshot, local time: cron's five fields, as '0 */12 * * *', or @daily.",
     )
     retention: int = setting(
-        "snapshot-retention", parsing.integer(1), 5, "How many scheduled snapshots are kept."
+        "snapshot-retention", parsing.integer_parser(1), 5, "How many scheduled snapshots are kept."
     )
     max_age_s: float = setting(
         "snapshot-max-age",
-        parsing.duration(),
+        parsing.duration_parser(),
         "0s",
         "Also delete scheduled snapshots older than this, except the newest; 0: no age limit.",
     )
-    folder: str = setting(
+    directory: str = setting(
         "snapshot-dir",
-        parsing.text,
+        parsing.parse_text,
         "",
         "Directory or s3://BUCKET/PREFIX for backups. [default: DATA_DIR-snapshots]",
     )
     mirror: str = setting(
-        "snapshot-mirror", parsing.text, "", "A second directory or bucket that gets all backups."
+        "snapshot-mirror",
+        parsing.parse_text,
+        "",
+        "A second directory or bucket that gets all backups.",
     )
-    record_every_s: float = setting(
+    archive_interval_s: float = setting(
         "snapshot-changes",
-        parsing.duration(),
+        parsing.duration_parser(),
         "0s",
         "Archive all changes at this interval, for point-in-time recovery; 0: do not archive.",
     )
     recipients: str = setting(
         "snapshot-recipients",
-        parsing.text,
+        parsing.parse_text,
         "",
         "Encrypt backups to these age public keys, separated by commas, or to those in this file.",
     )
 
 
 def _optional_revision(name: str, value: Any) -> int | None:
-    return None if value == "" else parsing.integer(1)(name, value)
+    return None if value == "" else parsing.integer_parser(1)(name, value)
 
 
 def _optional_cluster_id(name: str, value: Any) -> int | None:
-    text = parsing.text(name, value)
+    text = parsing.parse_text(name, value)
     try:
         return int(text, 16) if text else None
     except ValueError:
@@ -87,7 +90,7 @@ class RestoreConfig:
 
     until: str = setting(
         "restore-until",
-        parsing.text,
+        parsing.parse_text,
         "",
         "Restore the state at this time, such as '2026-06-01 14:02'; local without an offset.",
     )
@@ -102,13 +105,13 @@ class RestoreConfig:
     )
     identity_file: str = setting(
         "restore-identity",
-        parsing.text,
+        parsing.parse_text,
         "",
         "File with the age private key of an encrypted backup.",
     )
 
     @property
-    def given(self) -> list[str]:
+    def given_settings(self) -> list[str]:
         """The names of the settings that are set."""
         values = {
             "restore-until": self.until,
@@ -123,43 +126,43 @@ class RestoreConfig:
 class ResetConfig:
     """Settings that turn a stopped member into a new cluster, with its own data or a backup's."""
 
-    ends: bool = setting(
+    reset_and_exit: bool = setting(
         "cluster-reset",
-        parsing.switch,
+        parsing.parse_bool,
         False,
         "After the loss of a majority: make a cluster of this member alone, say what was found, "
         "and exit.",
     )
-    serves: bool = setting(
+    reset_and_serve: bool = setting(
         "force-new-cluster",
-        parsing.switch,
+        parsing.parse_bool,
         False,
         "The same as --cluster-reset, and go on serving.",
     )
     restore_path: str = setting(
         "cluster-reset-restore-path",
-        parsing.text,
+        parsing.parse_text,
         "",
         "With --cluster-reset: roll back to this snapshot, backup directory or bucket.",
     )
-    ignored: tuple[str, ...] = setting(
+    ignored_members: tuple[str, ...] = setting(
         "cluster-reset-ignore",
-        parsing.names,
+        parsing.parse_names,
         "",
         "With a reset: lost members, by name or id, whose peer address another program now uses.",
     )
 
     def __post_init__(self) -> None:
-        if self.restore_path and not self.ends:
+        if self.restore_path and not self.reset_and_exit:
             raise InvalidSetting(
                 setting="cluster-reset-restore-path", reason="it requires --cluster-reset"
             )
-        if self.ignored and not (self.ends or self.serves):
+        if self.ignored_members and not (self.reset_and_exit or self.reset_and_serve):
             raise InvalidSetting(
                 setting="cluster-reset-ignore",
                 reason="it requires --cluster-reset or --force-new-cluster",
             )
-        if self.ends and self.serves:
+        if self.reset_and_exit and self.reset_and_serve:
             raise InvalidSetting(
                 setting="cluster-reset", reason="give this or --force-new-cluster, not both"
             )

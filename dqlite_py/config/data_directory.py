@@ -16,46 +16,48 @@ from dqlite_py.errors import InvalidSetting
 
 log = logging.getLogger(__name__)
 
-LONGEST_BYTES = 480  # SQLite allows 512, and the databases are in subdirectories
-NEW_MEMBER_BYTES = 18 << 20  # for a new member: two log segments and a little more
-SILENT_S = 5.0
-LOOK_S = 1.0
-OWN_NAMES = ("LOCK", "identity.json", "manifest", "token", "raft", "db", "pki")
-ELSEWHERE = "name another directory"
+MAX_PATH_BYTES = 480  # SQLite allows 512, and the databases are in subdirectories
+MIN_FREE_BYTES = 18 << 20  # for a new member: two log segments and a little more
+SLOW_DISK_WARNING_S = 5.0
+PATH_CHECK_TIMEOUT_S = 1.0
+MEMBER_FILE_NAMES = ("LOCK", "identity.json", "manifest", "token", "raft", "db", "pki")
+OTHER_DIRECTORY_ADVICE = "name another directory"
 PEER_URLS_FILE = "peer-urls.json"
 """The peer URLs that the member advertised at its last start. Only a hint: it may be missing."""
 
 
-def last_peer_urls(folder: str) -> tuple[str, ...]:
+def last_peer_urls(directory: str) -> tuple[str, ...]:
     """Return the peer URLs that the member in this data directory last advertised, if known."""
     try:
-        with open(f"{folder}/{PEER_URLS_FILE}", encoding="utf-8") as file:
+        with open(f"{directory}/{PEER_URLS_FILE}", encoding="utf-8") as file:
             return tuple(map(str, json.load(file)["peer_urls"]))
     except (OSError, ValueError, LookupError, TypeError):
         return ()
 
 
-def has_member(folder: str) -> bool:
+def has_member_data(directory: str) -> bool:
     """Return whether a server has been started on this data directory before."""
-    return os.path.lexists(os.path.join(folder, "identity.json"))
+    return os.path.lexists(os.path.join(directory, "identity.json"))
 
 
-def data_directory(path: str) -> str:
+def resolve_data_directory(path: str) -> str:
     """Return the absolute path of the data directory, with symbolic links resolved.
 
     Creates nothing. Raises InvalidSetting if a server running as this user could not store its data
     there. Logs a warning if the disk does not respond.
     """
-    silent = Timer(SILENT_S, log.warning, (f"the disk of {path} does not answer; still waiting",))
+    silent = Timer(
+        SLOW_DISK_WARNING_S, log.warning, (f"the disk of {path} does not answer; still waiting",)
+    )
     silent.daemon = True
     silent.start()
     try:
-        return _usable(path)
+        return _require_usable(path)
     finally:
         silent.cancel()
 
 
-def require_snapshot_folder(path: str, setting: str = "snapshot-dir") -> None:
+def require_snapshot_directory(path: str, setting: str = "snapshot-dir") -> None:
     """Raise InvalidSetting if ``path`` or one of its ancestors is a file.
 
     A missing or hanging disk is no error, because a server can run without snapshots.
@@ -63,61 +65,62 @@ def require_snapshot_folder(path: str, setting: str = "snapshot-dir") -> None:
     files: list[str] = []
 
     def look() -> None:
-        there = os.path.abspath(path)
-        while not os.path.exists(there):
-            there = os.path.dirname(there)
-        if not os.path.isdir(there):
-            files.append(there)
+        existing = os.path.abspath(path)
+        while not os.path.exists(existing):
+            existing = os.path.dirname(existing)
+        if not os.path.isdir(existing):
+            files.append(existing)
 
     looking = Thread(target=look, daemon=True)
     looking.start()
-    looking.join(LOOK_S)
+    looking.join(PATH_CHECK_TIMEOUT_S)
     if files:
         reason = f"{files[0]} is a file, not a directory; name another directory"
         raise InvalidSetting(setting=setting, reason=reason)
 
 
-def _usable(path: str) -> str:
-    _require_target(path)
+def _require_usable(path: str) -> str:
+    _require_no_dangling_link(path)
     real = os.path.realpath(path)
-    if len(os.fsencode(real)) > LONGEST_BYTES:
-        raise _refused(f"{real[:40]}... is longer than {LONGEST_BYTES} bytes")
-    there = real
+    if len(os.fsencode(real)) > MAX_PATH_BYTES:
+        raise _refused(f"{real[:40]}... is longer than {MAX_PATH_BYTES} bytes")
+    existing = real
     while True:  # ends at the root of the file system, which always exists
         try:
-            mode = os.stat(there).st_mode
+            mode = os.stat(existing).st_mode
             break
         except FileNotFoundError:
-            there = os.path.dirname(there)
+            existing = os.path.dirname(existing)
         except OSError as error:
-            raise _refused(f"{there}: {error.strerror}") from None
+            raise _refused(f"{existing}: {error.strerror}") from None
     if not stat.S_ISDIR(mode):
-        raise _refused(f"{there} is a file, not a directory")
-    _require_writable(there)
-    if there == real:
+        raise _refused(f"{existing} is a file, not a directory")
+    _require_writable(existing)
+    if existing == real:
         own = os.geteuid()
         remedy = (
-            f"run `chown -R {own} {real}` as root" if os.stat(real).st_uid == own else ELSEWHERE
+            f"run `chown -R {own} {real}` as root"
+            if os.stat(real).st_uid == own
+            else OTHER_DIRECTORY_ADVICE
         )
-        for name in OWN_NAMES:
+        for name in MEMBER_FILE_NAMES:
             _require_writable(os.path.join(real, name), remedy)
-    if not has_member(real):
-        _require_room(there)
+    if not has_member_data(real):
+        _require_free_space(existing)
     return real
 
 
-def _require_room(path: str) -> None:
+def _require_free_space(path: str) -> None:
     """Refuse to create a member that would fill the disk within seconds."""
     room = os.statvfs(path)
     free_bytes = room.f_bavail * room.f_frsize
-    if free_bytes < NEW_MEMBER_BYTES:
+    if free_bytes < MIN_FREE_BYTES:
         raise _refused(
-            f"{path} has {free_bytes >> 20} MiB left and a new member takes "
-            f"{NEW_MEMBER_BYTES >> 20}"
+            f"{path} has {free_bytes >> 20} MiB left and a new member takes {MIN_FREE_BYTES >> 20}"
         )
 
 
-def _require_target(path: str) -> None:
+def _require_no_dangling_link(path: str) -> None:
     """Refuse a dangling link: its disk may be unmounted, and a new member would start empty."""
     link = os.path.abspath(path)
     while link != os.path.dirname(link):
@@ -130,7 +133,7 @@ def _require_target(path: str) -> None:
         link = os.path.dirname(link)
 
 
-def _require_writable(path: str, remedy: str = ELSEWHERE) -> None:
+def _require_writable(path: str, remedy: str = OTHER_DIRECTORY_ADVICE) -> None:
     if not os.path.lexists(path) or os.access(path, os.W_OK):
         return
     if os.statvfs(path).f_flag & os.ST_RDONLY:
@@ -139,5 +142,5 @@ def _require_writable(path: str, remedy: str = ELSEWHERE) -> None:
     raise _refused(f"{path} belongs to user {owner}, and user {own} may not write to it", remedy)
 
 
-def _refused(reason: str, remedy: str = ELSEWHERE) -> InvalidSetting:
+def _refused(reason: str, remedy: str = OTHER_DIRECTORY_ADVICE) -> InvalidSetting:
     return InvalidSetting(setting="data-dir", reason=f"{reason}; {remedy}")

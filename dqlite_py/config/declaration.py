@@ -23,18 +23,18 @@ class Setting:
     name: str
     parse: Callable[[str, Any], Any]
     default: Any  # unparsed, as a user would write it
-    summary: str
+    help_text: str
     is_secret: bool = False
     may_be_empty: bool = False
-    only_for: str = ""  # for a TLS setting that only one of the ports has
+    only_for_port: str = ""  # for a TLS setting that only one of the ports has
 
     @property
     def is_switch(self) -> bool:
         """Whether the flag is boolean, and so needs no value."""
-        return self.parse is parsing.switch
+        return self.parse is parsing.parse_bool
 
 
-def variable(name: str, prefix: str = ENV_PREFIX) -> str:
+def env_variable_name(name: str, prefix: str = ENV_PREFIX) -> str:
     """Return the name of the environment variable of the flag ``name``."""
     return prefix + name.upper().replace("-", "_")
 

@@ -12,7 +12,7 @@ TCP_SCHEMES = ("http", "https")
 UNIX_SCHEMES = ("unix", "unixs")
 ALL_SCHEMES = TCP_SCHEMES + UNIX_SCHEMES
 WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - recognised, not listened on
-LABEL_LIMIT = 64  # a label must be shorter (RFC 1035)
+DNS_LABEL_LIMIT_BYTES = 64  # a label must be shorter (RFC 1035)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Endpoint:
         return cls(parts.scheme, parts.hostname, port)
 
     @property
-    def secure(self) -> bool:
+    def uses_tls(self) -> bool:
         """Whether the scheme requires TLS."""
         return self.scheme in {"https", "unixs"}
 
@@ -72,7 +72,7 @@ class Endpoint:
         return self.host in {"localhost", "::1"} or self.host.startswith("127.")
 
     @property
-    def is_everywhere(self) -> bool:
+    def is_wildcard(self) -> bool:
         """Whether the host means all interfaces, so that other machines cannot dial it."""
         return not self.is_unix and self.host in WILDCARD_HOSTS
 
@@ -90,4 +90,6 @@ class Endpoint:
 
 def _is_plain(host: str) -> bool:
     """Return whether a host name is valid without the IDNA tables, which take a megabyte."""
-    return host.isascii() and all(0 < len(label) < LABEL_LIMIT for label in host.split("."))
+    return host.isascii() and all(
+        0 < len(label) < DNS_LABEL_LIMIT_BYTES for label in host.split(".")
+    )

@@ -15,43 +15,45 @@ from dqlite_py.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Unserved:
+class UnsupportedFlag:
     """An etcd flag without effect. A non-default value is a warning, or an error if refused."""
 
     name: str
     parse: Callable[[str, Any], Any]
     default: Any  # etcd's default, as written on its command line
     reason: str
-    refused: bool = False
+    is_refused: bool = False
 
     @property
     def is_switch(self) -> bool:
         """Whether the flag is boolean, and so needs no value."""
-        return self.parse is parsing.switch
+        return self.parse is parsing.parse_bool
 
 
-_number = parsing.integer(None, 2**64 - 1)  # any value that etcd accepts
+_number = parsing.integer_parser(None, 2**64 - 1)  # any value that etcd accepts
 
 
-def _switch(name: str, default: bool, reason: str) -> Unserved:
-    return Unserved(name, parsing.switch, default, reason)
+def _switch(name: str, default: bool, reason: str) -> UnsupportedFlag:
+    return UnsupportedFlag(name, parsing.parse_bool, default, reason)
 
 
-def _text(name: str, default: str, reason: str, *, refused: bool = False) -> Unserved:
-    return Unserved(name, parsing.text, default, reason, refused)
+def _text(name: str, default: str, reason: str, *, refused: bool = False) -> UnsupportedFlag:
+    return UnsupportedFlag(name, parsing.parse_text, default, reason, refused)
 
 
-def _time(name: str, default: str, reason: str) -> Unserved:
-    return Unserved(name, parsing.duration(-parsing.LONGEST_S), default, reason)
+def _time(name: str, default: str, reason: str) -> UnsupportedFlag:
+    return UnsupportedFlag(name, parsing.duration_parser(-parsing.MAX_DURATION_S), default, reason)
 
 
-def _all(names: Iterable[str], reason: str, *, refused: bool = False) -> tuple[Unserved, ...]:
+def _all(
+    names: Iterable[str], reason: str, *, refused: bool = False
+) -> tuple[UnsupportedFlag, ...]:
     return tuple(_text(name, "", reason, refused=refused) for name in names)
 
 
 _BBOLT = "the store is SQLite"
 _BATCHES = "a batch is committed as soon as the one before it is on its way"
-NO_DISCOVERY = "there is no discovery: a server joins by --server URL and --token"
+NO_DISCOVERY_REASON = "there is no discovery: a server joins by --server URL and --token"
 _NO_V2 = "there is no v2 store and no v2 API"
 _NO_PROXY = "there is no proxy"
 _NO_TRACES = "no traces are made"
@@ -59,7 +61,7 @@ _LEASES = "a new leader grants every lease its whole time again"
 _COMPARE = "--corrupt-check-time compares members"
 _OWN_TIMES = "connections between members have timeouts of their own"
 
-UNSERVED: tuple[Unserved, ...] = (
+UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
     # Member
     _text("wal-dir", "", "the log is kept in the data directory"),
     _switch(
@@ -67,17 +69,21 @@ UNSERVED: tuple[Unserved, ...] = (
         True,
         "a member that reaches a majority at its start always campaigns soon",
     ),
-    Unserved("max-snapshots", _number, 5, "no snapshot files are kept"),
-    Unserved("max-wals", _number, 5, "the log is trimmed whenever the database files are whole"),
+    UnsupportedFlag("max-snapshots", _number, 5, "no snapshot files are kept"),
+    UnsupportedFlag(
+        "max-wals", _number, 5, "the log is trimmed whenever the database files are whole"
+    ),
     _switch("memory-mlock", False, "the database is read through the system's page cache"),
-    Unserved("backend-bbolt-freelist-type", parsing.one_of(("map", "array")), "map", _BBOLT),
+    UnsupportedFlag(
+        "backend-bbolt-freelist-type", parsing.choice_parser(("map", "array")), "map", _BBOLT
+    ),
     _time("backend-batch-interval", "0s", _BATCHES),
-    Unserved("backend-batch-limit", _number, 0, _BATCHES),
+    UnsupportedFlag("backend-batch-limit", _number, 0, _BATCHES),
     _time("raft-read-timeout", "5s", _OWN_TIMES),
     _time("raft-write-timeout", "5s", _OWN_TIMES),
     _switch("socket-reuse-address", False, "SO_REUSEADDR is always set"),
     # Clustering
-    *_all(("discovery", "discovery-endpoints", "discovery-srv"), NO_DISCOVERY, refused=True),
+    *_all(("discovery", "discovery-endpoints", "discovery-srv"), NO_DISCOVERY_REASON, refused=True),
     *_all(
         (
             "discovery-token",
@@ -89,30 +95,32 @@ UNSERVED: tuple[Unserved, ...] = (
             "discovery-user",
             "discovery-password",
         ),
-        NO_DISCOVERY,
+        NO_DISCOVERY_REASON,
     ),
-    Unserved("discovery-fallback", parsing.one_of(("exit", "proxy")), "proxy", NO_DISCOVERY),
-    _time("discovery-dial-timeout", "2s", NO_DISCOVERY),
-    _time("discovery-request-timeout", "5s", NO_DISCOVERY),
-    _time("discovery-keepalive-time", "2s", NO_DISCOVERY),
-    _time("discovery-keepalive-timeout", "6s", NO_DISCOVERY),
-    _switch("discovery-insecure-transport", True, NO_DISCOVERY),
-    _switch("discovery-insecure-skip-tls-verify", False, NO_DISCOVERY),
+    UnsupportedFlag(
+        "discovery-fallback", parsing.choice_parser(("exit", "proxy")), "proxy", NO_DISCOVERY_REASON
+    ),
+    _time("discovery-dial-timeout", "2s", NO_DISCOVERY_REASON),
+    _time("discovery-request-timeout", "5s", NO_DISCOVERY_REASON),
+    _time("discovery-keepalive-time", "2s", NO_DISCOVERY_REASON),
+    _time("discovery-keepalive-timeout", "6s", NO_DISCOVERY_REASON),
+    _switch("discovery-insecure-transport", True, NO_DISCOVERY_REASON),
+    _switch("discovery-insecure-skip-tls-verify", False, NO_DISCOVERY_REASON),
     _switch("strict-reconfig-check", True, "changes that would cost the quorum are always refused"),
     _switch("enable-v2", False, _NO_V2),
     _text("enable-v2v3", "", _NO_V2),
-    Unserved(
+    UnsupportedFlag(
         "v2-deprecation",
-        parsing.one_of(("not-yet", "write-only", "write-only-drop-data", "gone")),
+        parsing.choice_parser(("not-yet", "write-only", "write-only-drop-data", "gone")),
         "not-yet",
         _NO_V2,
     ),
     _text("proxy", "off", _NO_PROXY, refused=True),
-    Unserved("proxy-failure-wait", _number, 5000, _NO_PROXY),
-    Unserved("proxy-refresh-interval", _number, 30_000, _NO_PROXY),
-    Unserved("proxy-dial-timeout", _number, 1000, _NO_PROXY),
-    Unserved("proxy-write-timeout", _number, 5000, _NO_PROXY),
-    Unserved("proxy-read-timeout", _number, 0, _NO_PROXY),
+    UnsupportedFlag("proxy-failure-wait", _number, 5000, _NO_PROXY),
+    UnsupportedFlag("proxy-refresh-interval", _number, 30_000, _NO_PROXY),
+    UnsupportedFlag("proxy-dial-timeout", _number, 1000, _NO_PROXY),
+    UnsupportedFlag("proxy-write-timeout", _number, 5000, _NO_PROXY),
+    UnsupportedFlag("proxy-read-timeout", _number, 0, _NO_PROXY),
     # Security
     _switch(
         "peer-skip-client-san-verification",
@@ -132,16 +140,20 @@ UNSERVED: tuple[Unserved, ...] = (
     _text("distributed-tracing-address", "localhost:4317", _NO_TRACES),
     _text("distributed-tracing-service-name", "etcd", _NO_TRACES),
     _text("distributed-tracing-instance-id", "", _NO_TRACES),
-    Unserved("distributed-tracing-sampling-rate", _number, 0, _NO_TRACES),
+    UnsupportedFlag("distributed-tracing-sampling-rate", _number, 0, _NO_TRACES),
     # Features
     _switch("compact-hash-check-enabled", False, _COMPARE),
     _time("compact-hash-check-time", "1m", _COMPARE),
-    Unserved("compaction-batch-limit", _number, 1000, "steps of a compaction have a fixed size"),
+    UnsupportedFlag(
+        "compaction-batch-limit", _number, 1000, "steps of a compaction have a fixed size"
+    ),
     _time("compaction-sleep-interval", "10ms", "steps of a compaction have a fixed pause"),
     _switch("enable-lease-checkpoint", False, _LEASES),
     _switch("enable-lease-checkpoint-persist", False, _LEASES),
     _switch("txn-mode-write-with-shared-buffer", True, _BBOLT),
-    Unserved("bootstrap-defrag-threshold-megabytes", _number, 0, "nothing is done at the start"),
+    UnsupportedFlag(
+        "bootstrap-defrag-threshold-megabytes", _number, 0, "nothing is done at the start"
+    ),
     _switch("stop-grpc-service-on-defrag", False, "defragmentation stops nobody"),
     _time("downgrade-check-time", "5s", "there are no downgrades to watch"),
     _switch("set-member-localaddr", False, "the system chooses the address that peers see"),
@@ -150,7 +162,7 @@ UNSERVED: tuple[Unserved, ...] = (
     _switch("unsafe-no-fsync", False, "data is always made durable before it is acknowledged"),
 )
 
-ONCE_EXPERIMENTAL = frozenset(
+FORMERLY_EXPERIMENTAL_FLAGS = frozenset(
     {
         "bootstrap-defrag-threshold-megabytes",
         "compact-hash-check-enabled",
@@ -184,16 +196,16 @@ ONCE_EXPERIMENTAL = frozenset(
 """Flags that etcd 3.5 has with ``experimental-`` in front, and later versions without."""
 
 
-def names_of(name: str) -> tuple[str, ...]:
+def flag_aliases(name: str) -> tuple[str, ...]:
     """Return all names of a flag in order of precedence, including any ``experimental-`` form."""
-    return (name, f"experimental-{name}") if name in ONCE_EXPERIMENTAL else (name,)
+    return (name, f"experimental-{name}") if name in FORMERLY_EXPERIMENTAL_FLAGS else (name,)
 
 
 # --- feature gates: --feature-gates=NAME=true,OTHER=false ----------------------------------------
 ALL_ALPHA, ALL_BETA = "AllAlpha", "AllBeta"
 
 # By gate: etcd's default, and why another value has no effect here.
-WITHOUT_EFFECT: Mapping[str, tuple[bool, str]] = {
+IGNORED_GATES: Mapping[str, tuple[bool, str]] = {
     "CompactHashCheck": (False, _COMPARE),
     "FastLeaseKeepAlive": (True, "renewals do not wait for what is applied"),
     "LeaseCheckpoint": (False, _LEASES),
@@ -204,42 +216,42 @@ WITHOUT_EFFECT: Mapping[str, tuple[bool, str]] = {
     "TxnModeWriteWithSharedBuffer": (True, "the store is SQLite"),
 }
 # The gates that stand for a boolean flag. All of them are alpha gates.
-SWITCHES: Mapping[str, str] = {"InitialCorruptCheck": "initial-corrupt-check"}
-EVERY = frozenset((*WITHOUT_EFFECT, *SWITCHES, ALL_ALPHA, ALL_BETA))
+GATE_FLAGS: Mapping[str, str] = {"InitialCorruptCheck": "initial-corrupt-check"}
+KNOWN_GATES = frozenset((*IGNORED_GATES, *GATE_FLAGS, ALL_ALPHA, ALL_BETA))
 
 
-def feature_gates(setting: str, value: Any) -> tuple[tuple[str, bool], ...]:
+def parse_feature_gates(setting: str, value: Any) -> tuple[tuple[str, bool], ...]:
     """Parse ``--feature-gates`` into pairs of a gate's name and whether it is enabled."""
     named = value.items() if isinstance(value, dict) else _pairs(setting, value)
-    found = {}
+    gates = {}
     for name, is_open in named:
-        if name not in EVERY:
+        if name not in KNOWN_GATES:
             raise InvalidSetting(setting=setting, reason=f"unrecognized feature gate: {name}")
-        found[name] = parsing.switch(setting, is_open)
-    return tuple(found.items())
+        gates[name] = parsing.parse_bool(setting, is_open)
+    return tuple(gates.items())
 
 
 def _pairs(setting: str, value: Any) -> list[tuple[str, str]]:
-    found = []
-    for item in parsing.listed(setting, value):
+    pairs = []
+    for item in parsing.parse_list(setting, value):
         name, equals, is_open = item.partition("=")
         if not equals:
             raise InvalidSetting(setting=setting, reason=f"missing bool value for {name}")
-        found.append((name.strip(), is_open.strip()))
-    return found
+        pairs.append((name.strip(), is_open.strip()))
+    return pairs
 
 
-def switched(gates: Mapping[str, bool]) -> dict[str, bool]:
+def flags_set_by_gates(gates: Mapping[str, bool]) -> dict[str, bool]:
     """Return the boolean flags that ``gates`` set, by a gate's own name or through AllAlpha."""
-    named = {gate: gates.get(gate, gates.get(ALL_ALPHA)) for gate in SWITCHES}
-    return {SWITCHES[gate]: is_open for gate, is_open in named.items() if is_open is not None}
+    named = {gate: gates.get(gate, gates.get(ALL_ALPHA)) for gate in GATE_FLAGS}
+    return {GATE_FLAGS[gate]: is_open for gate, is_open in named.items() if is_open is not None}
 
 
-def ineffective(gates: Mapping[str, bool]) -> list[str]:
+def ignored_gate_warnings(gates: Mapping[str, bool]) -> list[str]:
     """Return a warning for each gate that has a non-default value but no effect."""
     lines = []
     for name, is_open in gates.items():
-        default, reason = WITHOUT_EFFECT.get(name, (is_open, ""))
+        default, reason = IGNORED_GATES.get(name, (is_open, ""))
         if is_open != default:
             lines.append(f"{name}: {reason}")
     return lines

@@ -14,31 +14,31 @@ from dataclasses import replace
 from typing import Any, Final
 
 from dqlite_py.config.data_directory import (
-    data_directory,
-    has_member,
+    has_member_data,
     last_peer_urls,
-    require_snapshot_folder,
+    require_snapshot_directory,
+    resolve_data_directory,
 )
 from dqlite_py.config.endpoint import WILDCARD_HOSTS, Endpoint
-from dqlite_py.config.etcd_flags import UNSERVED, ineffective, switched
+from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, flags_set_by_gates, ignored_gate_warnings
 from dqlite_py.config.settings import (
-    CLIENTS,
-    PEERS,
+    CLIENT_TLS_PORT,
+    PEER_TLS_PORT,
     SETTINGS,
     MemberConfig,
-    Notice,
-    Port,
     ServerConfig,
+    SettingNotice,
     TlsConfig,
-    filled,
+    TlsPort,
+    with_values,
 )
-from dqlite_py.config.sources import SettingsFile, Sources
+from dqlite_py.config.sources import SettingsFile, SettingSources
 from dqlite_py.errors import InvalidSetting
 
 DEFAULT_PEER_URLS: Final = MemberConfig().listen_peer_urls
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
-TOKEN_FILE_BYTES: Final = 64 << 10
-SEAL: Final = re.compile("format [0-9]+ check [0-9a-f]+")
+MAX_TOKEN_FILE_BYTES: Final = 64 << 10
+TOKEN_CHECKSUM_LINE: Final = re.compile("format [0-9]+ check [0-9a-f]+")
 
 
 def load(
@@ -53,50 +53,52 @@ def load(
     try:
         return _load(flags, environ, file)
     except InvalidSetting as error:
-        raise (file.located(error) if isinstance(file, SettingsFile) else error) from None
+        raise (file.with_location(error) if isinstance(file, SettingsFile) else error) from None
 
 
 def _load(
     flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]
 ) -> ServerConfig:
-    sources = Sources(flags, environ, file)
+    sources = SettingSources(flags, environ, file)
     if isinstance(file, SettingsFile) and file.is_blank and sources.find("data-dir") is None:
         # A file truncated by a full disk would bootstrap a new cluster in the default directory.
-        raise file.refused("there is no setting in it; for the defaults leave --config-file out")
+        raise file.error_at("there is no setting in it; for the defaults leave --config-file out")
     values = {one.name: sources.value(one) for one in SETTINGS}
     gates = dict(values["feature-gates"])
-    values.update(switched(gates))
-    sources.notices += [Notice("--feature-gates", line) for line in ineffective(gates)]
-    for flag in UNSERVED:
-        sources.check(flag)
+    values.update(flags_set_by_gates(gates))
+    sources.notices += [
+        SettingNotice("--feature-gates", line) for line in ignored_gate_warnings(gates)
+    ]
+    for flag in UNSUPPORTED_FLAGS:
+        sources.check_unsupported(flag)
     listens = sources.find("listen-peer-urls") is not None
-    values.update(_listed(values, listens=listens))
-    values.update(_joining(values, listens=listens))
-    data_dir = data_directory(values["data-dir"] or f"{values['name']}.dqlite")
+    values.update(_peer_urls_from_initial_cluster(values, listens=listens))
+    values.update(_peer_urls_for_joining(values, listens=listens))
+    data_dir = resolve_data_directory(values["data-dir"] or f"{values['name']}.dqlite")
     _require_backup_directories(values, data_dir)
     sources.notices += _idle_backup_settings(sources, values)
     if not listens and not values["initial-advertise-peer-urls"]:
-        values.update(_as_before(data_dir))
-    sources.notices += _unfit(sources, is_witness=values["witness"])
-    sources.notices += _unreachable(values)
-    values.update(_addresses(values))
+        values.update(_peer_urls_from_last_start(data_dir))
+    sources.notices += _wrong_role_notices(sources, is_witness=values["witness"])
+    sources.notices += _wildcard_notices(values)
+    values.update(_advertised_urls(values))
     values["token"] = _token(values)
-    config: ServerConfig = filled(ServerConfig(), values)
+    config: ServerConfig = with_values(ServerConfig(), values)
     _require_tls_for(config)
     must_listen = sources.find("listen-metrics-urls") is not None
-    member = replace(config.member, data_dir=data_dir, metrics_must_listen=must_listen)
-    raft = replace(config.raft, fits_distance=sources.find("election-timeout") is None)
+    member = replace(config.member, data_dir=data_dir, metrics_port_required=must_listen)
+    raft = replace(config.raft, adapts_to_rtt=sources.find("election-timeout") is None)
     return replace(config, member=member, raft=raft, notices=tuple(sources.notices))
 
 
-def _unfit(sources: Sources, *, is_witness: bool) -> list[Notice]:
+def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[SettingNotice]:
     """Return notices for server settings given to a witness, or witness settings to a server."""
     if is_witness:
         reason = "a witness serves no clients"
         given = [sources.find("listen-client-urls"), sources.find("advertise-client-urls")]
     else:
         reason, given = "only a witness (--witness) has it", [sources.find("witness-log-mib")]
-    return [Notice(one.source, reason) for one in given if one is not None]
+    return [SettingNotice(one.source, reason) for one in given if one is not None]
 
 
 def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> None:
@@ -104,15 +106,17 @@ def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> Non
 
     A destination that breaks later must not keep a member from restarting; `status` reports it.
     """
-    if has_member(data_dir):
+    if has_member_data(data_dir):
         return
     if any(values[f"snapshot-{name}"] for name in ("dir", "schedule", "changes")):
-        require_snapshot_folder(values["snapshot-dir"] or f"{data_dir}-snapshots")
+        require_snapshot_directory(values["snapshot-dir"] or f"{data_dir}-snapshots")
     if values["snapshot-mirror"]:
-        require_snapshot_folder(values["snapshot-mirror"], "snapshot-mirror")
+        require_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
 
 
-def _idle_backup_settings(sources: Sources, values: Mapping[str, Any]) -> list[Notice]:
+def _idle_backup_settings(
+    sources: SettingSources, values: Mapping[str, Any]
+) -> list[SettingNotice]:
     """Return a notice for each backup setting that was given to a member that makes no backups."""
     if values["witness"]:
         reason, names = "a witness has no data to back up", ["schedule", "changes", "dir"]
@@ -122,10 +126,10 @@ def _idle_backup_settings(sources: Sources, values: Mapping[str, Any]) -> list[N
     else:
         return []
     given = (sources.find(f"snapshot-{name}") for name in names)
-    return [Notice(setting.source, reason) for setting in given if setting is not None]
+    return [SettingNotice(setting.source, reason) for setting in given if setting is not None]
 
 
-def _listed(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
+def _peer_urls_from_initial_cluster(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
     """Derive this server's peer URLs from ``--initial-cluster``, if that lists several members.
 
     This lets the same command line start every server. It also supports the output of ``etcdctl
@@ -137,20 +141,20 @@ def _listed(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
         return {}
     urls = values["initial-advertise-peer-urls"] or listed[values["name"]]
     own = {"initial-advertise-peer-urls": urls}
-    return own if listens else own | {"listen-peer-urls": tuple(map(_where_to_listen, urls))}
+    return own if listens else own | {"listen-peer-urls": tuple(map(_listen_url_for, urls))}
 
 
-def _joining(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
+def _peer_urls_for_joining(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
     """Derive peer URLs for a server that joins a remote cluster and was given none.
 
     The server listens on all interfaces, and advertises the local address of its route to the
     cluster. Without a route it advertises the default, with which the join fails.
     """
     endpoints = [Endpoint.parse("listen-peer-urls", url) for url in values["listen-peer-urls"]]
-    is_open = not listens or any(one.is_everywhere for one in endpoints)
+    is_open = not listens or any(one.is_wildcard for one in endpoints)
     if not values["server"] or values["initial-advertise-peer-urls"] or not is_open:
         return {}
-    host = address_towards(values["server"])
+    host = local_address_towards(values["server"])
     if host in LOOPBACK_HOSTS or host.startswith("127."):
         return {}
     if not listens:
@@ -159,14 +163,14 @@ def _joining(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
         endpoints = [replace(one, scheme=scheme, host="0.0.0.0") for one in endpoints]  # noqa: S104
     elif not host:
         return {}
-    told = [replace(one, host=host) if one.is_everywhere else one for one in endpoints]
+    advertised = [replace(one, host=host) if one.is_wildcard else one for one in endpoints]
     return {
         "listen-peer-urls": tuple(map(str, endpoints)),
-        "initial-advertise-peer-urls": tuple(map(str, told)) if host else DEFAULT_PEER_URLS,
+        "initial-advertise-peer-urls": tuple(map(str, advertised)) if host else DEFAULT_PEER_URLS,
     }
 
 
-def _as_before(data_dir: str) -> dict[str, Any]:
+def _peer_urls_from_last_start(data_dir: str) -> dict[str, Any]:
     """Return the peer URLs of the last start, for a member that is restarted without any.
 
     They may have been derived from ``--server``, which a restart does not need.
@@ -185,7 +189,7 @@ def _as_before(data_dir: str) -> dict[str, Any]:
     }
 
 
-def address_towards(urls: Sequence[str]) -> str:
+def local_address_towards(urls: Sequence[str]) -> str:
     """Return this machine's source address for the first routable URL in ``urls``, or "".
 
     Connecting a UDP socket makes the kernel choose a route without sending anything.
@@ -201,7 +205,7 @@ def address_towards(urls: Sequence[str]) -> str:
     return ""
 
 
-def _where_to_listen(url: str) -> str:
+def _listen_url_for(url: str) -> str:
     """Return ``url``, with a host name replaced by 0.0.0.0, as it may resolve to 127.0.1.1."""
     endpoint = Endpoint.parse("initial-cluster", url)
     is_address = ":" in endpoint.host or endpoint.host.replace(".", "").isdecimal()
@@ -210,14 +214,14 @@ def _where_to_listen(url: str) -> str:
     return str(replace(endpoint, host="0.0.0.0"))  # noqa: S104 - peers have to prove themselves
 
 
-def _addresses(values: Mapping[str, Any]) -> dict[str, Any]:
+def _advertised_urls(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the peer and client URLs that this server advertises."""
     for setting in ("listen-client-urls", "listen-peer-urls"):
         if not values[setting]:
             raise InvalidSetting(setting=setting, reason="at least one URL is needed")
     peer_urls = _advertised(values, "initial-advertise-peer-urls", "listen-peer-urls")
     if not values["advertise-client-urls"]:
-        clients = _at_host_of(peer_urls, values["listen-client-urls"])
+        clients = _client_urls_at_peer_host(peer_urls, values["listen-client-urls"])
         values = {**values, "advertise-client-urls": clients}
     return {
         "initial-advertise-peer-urls": peer_urls,
@@ -225,7 +229,7 @@ def _addresses(values: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _at_host_of(peer_urls: Sequence[str], listened: Sequence[str]) -> tuple[str, ...]:
+def _client_urls_at_peer_host(peer_urls: Sequence[str], listened: Sequence[str]) -> tuple[str, ...]:
     """Return the client URLs to advertise for a server that listens on a wildcard address.
 
     They use the host of the advertised peer URL. The result is empty if no client URL is a
@@ -234,9 +238,9 @@ def _at_host_of(peer_urls: Sequence[str], listened: Sequence[str]) -> tuple[str,
     endpoints = [Endpoint.parse("listen-client-urls", url) for url in listened]
     host = Endpoint.parse("initial-advertise-peer-urls", peer_urls[0]).host
     is_near = host in LOOPBACK_HOSTS or host in WILDCARD_HOSTS
-    if is_near or not any(one.is_everywhere for one in endpoints):
+    if is_near or not any(one.is_wildcard for one in endpoints):
         return ()
-    found = (replace(one, host=host) if one.is_everywhere else one for one in endpoints)
+    found = (replace(one, host=host) if one.is_wildcard else one for one in endpoints)
     return tuple(dict.fromkeys(str(one) for one in found))
 
 
@@ -251,12 +255,12 @@ def _advertised(values: Mapping[str, Any], setting: str, listened: str) -> tuple
     has_others = bool(values["server"]) or len(values["initial-cluster"]) > 1
     is_fine = given and not (has_others and setting == "initial-advertise-peer-urls")
     for url in given or values[listened]:
-        if not is_fine and Endpoint.parse(setting, url).is_everywhere:
-            raise _unreachable_at(url, values, setting)
+        if not is_fine and Endpoint.parse(setting, url).is_wildcard:
+            raise _wildcard_error(url, values, setting)
     return given or values[listened]
 
 
-def _unreachable_at(url: str, values: Mapping[str, Any], setting: str) -> InvalidSetting:
+def _wildcard_error(url: str, values: Mapping[str, Any], setting: str) -> InvalidSetting:
     if values[setting]:
         reason = f"{url} can not be reached by others, name a real address"
         return InvalidSetting(setting=setting, reason=reason)
@@ -269,12 +273,14 @@ def _unreachable_at(url: str, values: Mapping[str, Any], setting: str) -> Invali
     return InvalidSetting(setting=setting, reason=reason)
 
 
-def _unreachable(values: Mapping[str, Any]) -> list[Notice]:
+def _wildcard_notices(values: Mapping[str, Any]) -> list[SettingNotice]:
     return [
-        Notice(f"--{setting}", f"others can not reach {url}: name an address of this machine")
+        SettingNotice(
+            f"--{setting}", f"others can not reach {url}: name an address of this machine"
+        )
         for setting in ("advertise-client-urls", "initial-advertise-peer-urls")
         for url in values[setting]
-        if Endpoint.parse(setting, url).is_everywhere
+        if Endpoint.parse(setting, url).is_wildcard
     ]
 
 
@@ -290,22 +296,22 @@ def read_token(path: str) -> str:
     """Read a token from a UTF-8 or UTF-16 file, ignoring line endings and surrounding spaces."""
     try:
         with open(path, "rb") as file:
-            data = file.read(TOKEN_FILE_BYTES)
+            data = file.read(MAX_TOKEN_FILE_BYTES)
     except OSError as error:
         raise InvalidSetting(setting="token-file", reason=f"{path}: {error.strerror}") from None
     lines = [line.strip() for line in _decoded(path, data).splitlines()]
-    found = [line for line in lines if line]
-    if len(found) == 2 and SEAL.fullmatch(found[1]):  # a member's own token file
-        del found[1]
-    if not found:  # the secret may not be provisioned yet, so do not generate one
+    content = [line for line in lines if line]
+    if len(content) == 2 and TOKEN_CHECKSUM_LINE.fullmatch(content[1]):  # a member's own token file
+        del content[1]
+    if not content:  # the secret may not be provisioned yet, so do not generate one
         raise InvalidSetting(setting="token-file", reason=f"{path} is empty")
-    if len(found) > 1:
-        reason = f"{path} has {len(found)} lines; a token is one"
+    if len(content) > 1:
+        reason = f"{path} has {len(content)} lines; a token is one"
         raise InvalidSetting(setting="token-file", reason=reason)
-    if not found[0].isascii():
+    if not content[0].isascii():
         reason = f"{path} is not a token file: there are other characters than ASCII in it"
         raise InvalidSetting(setting="token-file", reason=reason)
-    return found[0]
+    return content[0]
 
 
 def _decoded(path: str, data: bytes) -> str:
@@ -325,12 +331,12 @@ def _require_tls_for(config: ServerConfig) -> None:
     """Reject TLS settings that contradict each other or the listen URLs."""
     own, security = config.member, config.security
     listened = (*own.listen_client_urls, *config.serving.http_urls, *own.listen_metrics_urls)
-    _require_whole(security.client, CLIENTS, listened)
-    _require_whole(security.peer, PEERS, own.listen_peer_urls)
+    _require_consistent_tls(security.client, CLIENT_TLS_PORT, listened)
+    _require_consistent_tls(security.peer, PEER_TLS_PORT, own.listen_peer_urls)
 
 
-def _require_whole(side: TlsConfig, port: Port, urls: Sequence[str]) -> None:
-    prefix = port.prefix
+def _require_consistent_tls(side: TlsConfig, port: TlsPort, urls: Sequence[str]) -> None:
+    prefix = port.flag_prefix
     _require_both(side.cert_file, side.key_file, prefix)
     _require_both(side.client_cert_file, side.client_key_file, f"{prefix}client-")
     if side.crl_file and not side.verifies_clients:
@@ -363,11 +369,11 @@ def _require_both(cert_file: str, key_file: str, prefix: str) -> None:
         )
 
 
-def _require_plain(urls: Sequence[str], port: Port) -> None:
+def _require_plain(urls: Sequence[str], port: TlsPort) -> None:
     """Reject an https URL on a port without a certificate, with etcd's message."""
     for url in urls:
-        if Endpoint.parse("listen-urls", url).secure:
-            prefix = port.prefix
+        if Endpoint.parse("listen-urls", url).uses_tls:
+            prefix = port.flag_prefix
             raise InvalidSetting(
                 setting=f"{prefix}cert-file",
                 reason=f"TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided "

@@ -11,7 +11,7 @@ from dqlite_py.config.endpoint import ALL_SCHEMES, TCP_SCHEMES, Endpoint
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.records import dataclass
 
-Parse = Callable[[str, Any], Any]
+SettingParser = Callable[[str, Any], Any]
 
 LOG_LEVELS = ("debug", "info", "warning", "error", "critical")
 # etcd's other level names. No level is above that of an error that stops the server.
@@ -27,12 +27,12 @@ _SWITCH_WORDS = {
 }
 _BASES = ("0x", "0o", "0b")
 _SCIENTIFIC = re.compile(r"[0-9](\.[0-9]{1,18})?[eE]\+?[0-9]{1,2}")
-ANY = ("*",)
-NAME_MAX_LENGTH = 128
-INTEGER_MAX = 2**63 - 1  # the limit of etcd's flags, and of the messages that carry some of them
+WILDCARD = ("*",)
+MAX_NAME_LENGTH = 128
+MAX_INTEGER = 2**63 - 1  # the limit of etcd's flags, and of the messages that carry some of them
 
 
-def text(setting: str, value: Any) -> str:
+def parse_text(setting: str, value: Any) -> str:
     """Parse text that is valid as a SQLite path: UTF-8 without a zero byte.
 
     An integer from a settings file is converted to text.
@@ -49,34 +49,36 @@ def text(setting: str, value: Any) -> str:
     return value
 
 
-def member_name(setting: str, value: Any) -> str:
+def parse_member_name(setting: str, value: Any) -> str:
     """Parse a member name, which must be printable and contain no slash."""
-    name = text(setting, value)
-    if not name or len(name) > NAME_MAX_LENGTH or not name.isprintable() or "/" in name:
+    name = parse_text(setting, value)
+    if not name or len(name) > MAX_NAME_LENGTH or not name.isprintable() or "/" in name:
         raise InvalidSetting(
             setting=setting,
-            reason=f"{name!r} must be 1 to {NAME_MAX_LENGTH} printable characters without '/'",
+            reason=f"{name!r} must be 1 to {MAX_NAME_LENGTH} printable characters without '/'",
         )
     return name
 
 
-def listed(setting: str, value: Any) -> list[str]:
+def parse_list(setting: str, value: Any) -> list[str]:
     """Parse a list, or comma-separated text, and drop the empty items."""
-    items = value if isinstance(value, list | tuple) else text(setting, value).split(",")
-    return [text(setting, item).strip() for item in items if item]
+    items = value if isinstance(value, list | tuple) else parse_text(setting, value).split(",")
+    return [parse_text(setting, item).strip() for item in items if item]
 
 
-def urls(schemes: Sequence[str] = ALL_SCHEMES) -> Parse:
+def urls_parser(schemes: Sequence[str] = ALL_SCHEMES) -> SettingParser:
     """Return a parser for a list of URLs with these schemes. Like etcd, it drops duplicates."""
 
     def parse(setting: str, value: Any) -> tuple[str, ...]:
-        found = [str(Endpoint.parse(setting, item, schemes)) for item in listed(setting, value)]
-        return tuple(dict.fromkeys(found))
+        parsed = [
+            str(Endpoint.parse(setting, item, schemes)) for item in parse_list(setting, value)
+        ]
+        return tuple(dict.fromkeys(parsed))
 
     return parse
 
 
-def switch(setting: str, value: Any) -> bool:
+def parse_bool(setting: str, value: Any) -> bool:
     """Parse a boolean, such as true, false, 1, 0, on or off."""
     word = str(value).strip().lower()
     if word not in _SWITCH_WORDS:
@@ -84,15 +86,15 @@ def switch(setting: str, value: Any) -> bool:
     return _SWITCH_WORDS[word]
 
 
-def log_level(setting: str, value: Any) -> str:
+def parse_log_level(setting: str, value: Any) -> str:
     """Parse a log level, including etcd's names, into one of LOG_LEVELS."""
-    level = text(setting, value).lower()
-    return one_of(LOG_LEVELS)(setting, _LOG_LEVELS_OF_ETCD.get(level, level))
+    level = parse_text(setting, value).lower()
+    return choice_parser(LOG_LEVELS)(setting, _LOG_LEVELS_OF_ETCD.get(level, level))
 
 
-def log_outputs(setting: str, value: Any) -> tuple[str, ...]:
+def parse_log_outputs(setting: str, value: Any) -> tuple[str, ...]:
     """Parse the list of log outputs. As in etcd, ``default`` cannot be combined with others."""
-    places = names(setting, value)
+    places = parse_names(setting, value)
     if len(set(places)) != len(places) or not places:
         raise InvalidSetting(setting=setting, reason="name at least one place, and none twice")
     if "default" in places and len(places) > 1:
@@ -106,33 +108,33 @@ def log_outputs(setting: str, value: Any) -> tuple[str, ...]:
     return places
 
 
-def names(setting: str, value: Any) -> tuple[str, ...]:
+def parse_names(setting: str, value: Any) -> tuple[str, ...]:
     """Parse a list, or comma-separated text, into a tuple."""
-    return tuple(listed(setting, value))
+    return tuple(parse_list(setting, value))
 
 
-def names_or_any(setting: str, value: Any) -> tuple[str, ...]:
+def parse_names_or_wildcard(setting: str, value: Any) -> tuple[str, ...]:
     """Parse a list as ``parse_names`` does, but return the wildcard if it is empty."""
-    return names(setting, value) or ANY
+    return parse_names(setting, value) or WILDCARD
 
 
-def named_urls(setting: str, value: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:
+def parse_named_urls(setting: str, value: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:
     """Parse etcd's ``name=URL,name=URL`` into each member's URLs. A name may repeat."""
-    found: dict[str, list[str]] = {}
-    for item in listed(setting, value):
+    parsed: dict[str, list[str]] = {}
+    for item in parse_list(setting, value):
         name, equals, address = item.partition("=")
         if not equals or not name:
             raise InvalidSetting(setting=setting, reason=f"{item!r} is not of the form name=URL")
-        found.setdefault(name, []).append(str(Endpoint.parse(setting, address, TCP_SCHEMES)))
-    return tuple((name, tuple(addresses)) for name, addresses in found.items())
+        parsed.setdefault(name, []).append(str(Endpoint.parse(setting, address, TCP_SCHEMES)))
+    return tuple((name, tuple(addresses)) for name, addresses in parsed.items())
 
 
-def one_of(choices: Sequence[str], *, empty: str | None = None) -> Callable[[str, Any], str]:
+def choice_parser(choices: Sequence[str], *, empty: str | None = None) -> Callable[[str, Any], str]:
     """Return a case-insensitive parser for ``choices``. Empty text yields ``empty``, if set."""
     known = {choice.lower(): choice for choice in choices}
 
     def parse(setting: str, value: Any) -> str:
-        given = text(setting, value).strip()
+        given = parse_text(setting, value).strip()
         if not given and empty is not None:
             return empty
         if given.lower() not in known:
@@ -144,8 +146,8 @@ def one_of(choices: Sequence[str], *, empty: str | None = None) -> Callable[[str
     return parse
 
 
-def integer(
-    low: int | None, high: int = INTEGER_MAX, *, zero: int = 0
+def integer_parser(
+    low: int | None, high: int = MAX_INTEGER, *, zero: int = 0
 ) -> Callable[[str, Any], int]:
     """Return a parser for integers from ``low`` to ``high``, in Go's notation.
 
@@ -156,16 +158,16 @@ def integer(
         try:
             if isinstance(value, bool | float):
                 raise ValueError(value)
-            number = _whole(value)
+            number = _to_int(value)
         except (TypeError, ValueError):
             raise InvalidSetting(
                 setting=setting, reason=f"{value!r} is not a whole number"
             ) from None
         if zero and not number:
             return zero
-        least = -INTEGER_MAX if low is None else low
+        least = -MAX_INTEGER if low is None else low
         if not least <= number <= high:
-            open_ended = high == INTEGER_MAX and number < least
+            open_ended = high == MAX_INTEGER and number < least
             wanted = f"at least {least}" if open_ended else f"between {least} and {high}"
             raise InvalidSetting(setting=setting, reason=f"{value} must be {wanted}")
         return number
@@ -173,16 +175,16 @@ def integer(
     return parse
 
 
-def integer_or_zero(low: int) -> Callable[[str, Any], int]:
+def integer_or_zero_parser(low: int) -> Callable[[str, Any], int]:
     """Return a parser for integers of at least ``low``, and for 0, which selects a default."""
 
     def parse(setting: str, value: Any) -> int:
-        return integer(None)(setting, value) and integer(low)(setting, value)
+        return integer_parser(None)(setting, value) and integer_parser(low)(setting, value)
 
     return parse
 
 
-def _whole(value: Any) -> int:
+def _to_int(value: Any) -> int:
     """Convert a value to an integer. Raises ValueError.
 
     0x10 is 16 as in Go, but 010 is 10, because users rarely mean octal. Scientific notation is
@@ -202,9 +204,9 @@ def _whole(value: Any) -> int:
 
 
 # --- durations: Go's ``1h2m3.5s`` on the command line, nanoseconds in files ----------------------
-NANOSECONDS_A_SECOND = 1_000_000_000
-LEAST_NANOSECONDS = 1_000_000  # a smaller number without a unit was not meant as nanoseconds
-LONGEST_S = 2**63 / NANOSECONDS_A_SECOND  # 292 years: Go counts nanoseconds in 64 bits
+NANOSECONDS_PER_SECOND = 1_000_000_000
+MIN_UNITLESS_NANOSECONDS = 1_000_000  # a smaller number without a unit was not meant as nanoseconds
+MAX_DURATION_S = 2**63 / NANOSECONDS_PER_SECOND  # 292 years: Go counts nanoseconds in 64 bits
 _UNITS_S = {
     "ns": 1e-9,
     "us": 1e-6,
@@ -215,14 +217,14 @@ _UNITS_S = {
     "m": 60.0,
     "h": 3600.0,
 }
-_PIECE = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|\u00b5s|\u03bcs|ms|s|m|h)")
+_DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|\u00b5s|\u03bcs|ms|s|m|h)")
 
 
-def seconds(text: str) -> float | None:
+def parse_duration_s(text: str) -> float | None:
     """Parse a Go duration into seconds. Return None if it is invalid or too long for Go."""
     sign, rest = (-1.0, text[1:]) if text.startswith("-") else (1.0, text.removeprefix("+"))
     total_s = unsigned_duration_s(rest)
-    return sign * total_s if total_s is not None and total_s < LONGEST_S else None
+    return sign * total_s if total_s is not None and total_s < MAX_DURATION_S else None
 
 
 def unsigned_duration_s(text: str) -> float | None:
@@ -230,9 +232,9 @@ def unsigned_duration_s(text: str) -> float | None:
     if text == "0":
         return 0.0
     total_s, position = 0.0, 0
-    while piece := _PIECE.match(text, position):
-        total_s += float(piece[1]) * _UNITS_S[piece[2]]
-        position = piece.end()
+    while part := _DURATION_PART.match(text, position):
+        total_s += float(part[1]) * _UNITS_S[part[2]]
+        position = part.end()
     return total_s if text and position == len(text) else None
 
 
@@ -248,9 +250,9 @@ _CRON_WORDS = {
 }
 
 
-def cron(setting: str, value: Any) -> str:
+def parse_cron(setting: str, value: Any) -> str:
     """Parse a cron schedule, or a nickname such as @daily, into five fields. May be empty."""
-    schedule = text(setting, value).strip()
+    schedule = parse_text(setting, value).strip()
     schedule = _CRON_WORDS.get(schedule.lower(), schedule)
     if schedule:
         from cronsim import CronSim, CronSimError  # imported lazily: most servers have no schedule
@@ -267,7 +269,7 @@ def cron(setting: str, value: Any) -> str:
     return schedule
 
 
-def duration(low_s: float = 0.0, *, zero_s: float = 0.0) -> Callable[[str, Any], float]:
+def duration_parser(low_s: float = 0.0, *, zero_s: float = 0.0) -> Callable[[str, Any], float]:
     """Return a parser for durations of at least ``low_s``, which yields seconds.
 
     An integer, which only a settings file can contain, means nanoseconds (etcd behaviour). If
@@ -275,24 +277,24 @@ def duration(low_s: float = 0.0, *, zero_s: float = 0.0) -> Callable[[str, Any],
     """
 
     def parse(setting: str, value: Any) -> float:
-        found: float | None = None
+        parsed: float | None = None
         if isinstance(value, str):
-            found = seconds(value)
+            parsed = parse_duration_s(value)
         elif isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**63:
-            if 0 < value < LEAST_NANOSECONDS:
+            if 0 < value < MIN_UNITLESS_NANOSECONDS:
                 raise InvalidSetting(
                     setting=setting, reason=f"{value} would be nanoseconds; write {value}s"
                 )
-            found = value / NANOSECONDS_A_SECOND
-        if found is None:
+            parsed = value / NANOSECONDS_PER_SECOND
+        if parsed is None:
             raise InvalidSetting(
                 setting=setting, reason=f"{value!r} is not a duration such as 90s or 1h30m"
             )
-        if zero_s and not found:
+        if zero_s and not parsed:
             return zero_s
-        if found < low_s:
+        if parsed < low_s:
             raise InvalidSetting(setting=setting, reason=f"{value} must be at least {low_s:g}s")
-        return found
+        return parsed
 
     return parse
 
@@ -319,7 +321,7 @@ CIPHER_SUITES = {
 }
 """OpenSSL's name for each cipher suite name that etcd accepts (Go's, which are IANA's)."""
 
-CIPHER_SUITES_OF_1_3 = (
+TLS_1_3_CIPHER_SUITES = (
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
@@ -327,28 +329,28 @@ CIPHER_SUITES_OF_1_3 = (
 """Accepted but not configurable: they are always enabled with TLS 1.3 (etcd behaviour)."""
 
 
-def cipher_suites(setting: str, value: Any) -> tuple[str, ...]:
+def parse_cipher_suites(setting: str, value: Any) -> tuple[str, ...]:
     """Translate etcd's cipher suite names to OpenSSL's, dropping those of TLS 1.3.
 
     Go's former ChaCha20 names, without the hash, are accepted because hardening guides use them.
     """
-    found = []
-    for given in listed(setting, value):
+    parsed = []
+    for given in parse_list(setting, value):
         name = f"{given}_SHA256" if given.endswith("_CHACHA20_POLY1305") else given
-        if name in CIPHER_SUITES_OF_1_3:
+        if name in TLS_1_3_CIPHER_SUITES:
             continue
         if name not in CIPHER_SUITES:
             raise InvalidSetting(setting=setting, reason=f"unexpected TLS cipher suite {name!r}")
-        found.append(CIPHER_SUITES[name])
-    return tuple(found)
+        parsed.append(CIPHER_SUITES[name])
+    return tuple(parsed)
 
 
-SIMPLE, JWT = "simple", "jwt"
+SIMPLE_TOKENS, JWT_TOKENS = "simple", "jwt"
 SIGN_METHODS = tuple(
     f"{kind}{bits}" for kind in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)
 )
 SIGN_METHODS += ("EdDSA",)
-JWT_TTL_S = 300.0  # etcd's default
+DEFAULT_JWT_TTL_S = 300.0  # etcd's default
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,16 +360,18 @@ class JwtConfig:
     sign_method: str
     public_key_file: str = ""
     private_key_file: str = ""
-    ttl_s: float = JWT_TTL_S
+    ttl_s: float = DEFAULT_JWT_TTL_S
 
 
-def token_kind(setting: str, value: Any) -> JwtConfig | None:
+def parse_auth_token(setting: str, value: Any) -> JwtConfig | None:
     """Parse ``jwt,sign-method=RS256,pub-key=FILE,...``. Return None for ``simple``."""
-    kind, *options = text(setting, value).split(",")
-    if kind in {SIMPLE, ""}:
+    kind, *options = parse_text(setting, value).split(",")
+    if kind in {SIMPLE_TOKENS, ""}:
         return None
-    if kind != JWT:
-        raise InvalidSetting(setting=setting, reason=f"{kind!r} is neither {SIMPLE!r} nor {JWT!r}")
+    if kind != JWT_TOKENS:
+        raise InvalidSetting(
+            setting=setting, reason=f"{kind!r} is neither {SIMPLE_TOKENS!r} nor {JWT_TOKENS!r}"
+        )
     given: dict[str, str] = {}
     for option in options:
         name, equals, chosen = option.partition("=")
@@ -391,7 +395,7 @@ def _jwt(setting: str, given: dict[str, str]) -> JwtConfig:
     public, private = given.get("pub-key", ""), given.get("priv-key", "")
     if not private and (not public or method.startswith("HS")):
         raise InvalidSetting(setting=setting, reason="a key is missing: give priv-key")
-    ttl_s = seconds(given["ttl"]) if given.get("ttl") else JWT_TTL_S
+    ttl_s = parse_duration_s(given["ttl"]) if given.get("ttl") else DEFAULT_JWT_TTL_S
     if ttl_s is None or ttl_s <= 0:
         raise InvalidSetting(
             setting=setting, reason=f"ttl={given['ttl']} is not a duration such as 5m"

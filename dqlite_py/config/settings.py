@@ -16,7 +16,7 @@ from dqlite_py.config import parsing
 from dqlite_py.config.backup_settings import ResetConfig, RestoreConfig, SnapshotConfig
 from dqlite_py.config.declaration import Setting, setting
 from dqlite_py.config.endpoint import TCP_SCHEMES, Endpoint
-from dqlite_py.config.etcd_flags import feature_gates
+from dqlite_py.config.etcd_flags import parse_feature_gates
 from dqlite_py.config.parsing import JwtConfig
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.records import dataclass
@@ -24,18 +24,18 @@ from dqlite_py.records import dataclass
 ELECTION_TIMEOUT_MAX_MS = 50_000  # etcd's upper bound
 ELECTION_TIMEOUT_MIN_HEARTBEATS = 5  # etcd's lower bound
 ELECTION_TIMEOUT_GROWTH_MAX = 10
-SNAPSHOT_COUNT = 10_000
-QUOTA_BYTES = 2 * 1024**3  # etcd's default, selected by 0
-STREAMS_MAX = 2**32 - 1  # etcd's default, math.MaxUint32
+DEFAULT_SNAPSHOT_COUNT = 10_000
+DEFAULT_QUOTA_BYTES = 2 * 1024**3  # etcd's default, selected by 0
+MAX_STREAMS = 2**32 - 1  # etcd's default, math.MaxUint32
 LOG_FORMATS = ("console", "json")
-BASIC, EXTENSIVE = "basic", "extensive"
+BASIC_METRICS, EXTENSIVE_METRICS = "basic", "extensive"
 TLS_VERSIONS = ("TLS1.2", "TLS1.3")
-SHORTEST_S = 0.001
-TOKEN_TTL_S = 300  # etcd's default
-COST_MIN, COST_DEFAULT, COST_MAX = 4, 10, 31  # bcrypt's own bounds
-PERIODIC, REVISION = "periodic", "revision"
-RETENTION = "auto-compaction-retention"
-RETENTION_MOST_DIGITS = 18  # always fits in 64 bits
+MIN_TIMEOUT_S = 0.001
+DEFAULT_TOKEN_TTL_S = 300  # etcd's default
+MIN_BCRYPT_COST, DEFAULT_BCRYPT_COST, MAX_BCRYPT_COST = 4, 10, 31  # bcrypt's own bounds
+PERIODIC_COMPACTION, REVISION_COMPACTION = "periodic", "revision"
+RETENTION_FLAG = "auto-compaction-retention"
+MAX_RETENTION_DIGITS = 18  # always fits in 64 bits
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,43 +43,49 @@ class MemberConfig:
     """This member's name, data directory and URLs. URLs are normalized by ``Endpoint``."""
 
     name: str = setting(
-        "name", parsing.member_name, "default", "Human-readable name of this member."
+        "name", parsing.parse_member_name, "default", "Human-readable name of this member."
     )
     data_dir: str = setting(
-        "data-dir", parsing.text, "", "Directory of this member's data. [default: NAME.dqlite]"
+        "data-dir",
+        parsing.parse_text,
+        "",
+        "Directory of this member's data. [default: NAME.dqlite]",
     )
     listen_client_urls: tuple[str, ...] = setting(
-        "listen-client-urls", parsing.urls(), "http://localhost:2379", "URLs to serve clients on."
+        "listen-client-urls",
+        parsing.urls_parser(),
+        "http://localhost:2379",
+        "URLs to serve clients on.",
     )
     advertise_client_urls: tuple[str, ...] = setting(
         "advertise-client-urls",
-        parsing.urls(),
+        parsing.urls_parser(),
         "",
         "Client URLs told to others. [default: as listened on]",
     )
     listen_peer_urls: tuple[str, ...] = setting(
         "listen-peer-urls",
-        parsing.urls(TCP_SCHEMES),
+        parsing.urls_parser(TCP_SCHEMES),
         "http://localhost:2380",
         "URLs to serve members on. With others in --initial-cluster, this server's there.",
     )
     advertise_peer_urls: tuple[str, ...] = setting(
         "initial-advertise-peer-urls",
-        parsing.urls(TCP_SCHEMES),
+        parsing.urls_parser(TCP_SCHEMES),
         "",
         "Peer URLs told to other members. [default: as listened on]",
     )
     listen_metrics_urls: tuple[str, ...] = setting(
         "listen-metrics-urls",
-        parsing.urls(TCP_SCHEMES),
+        parsing.urls_parser(TCP_SCHEMES),
         "http://localhost:2381",
         "URLs of /metrics, /health, /livez, /readyz, /version; empty: off.",
         may_be_empty=True,
     )
-    metrics_must_listen: bool = True  # false for the default URL, whose port may be in use
+    metrics_port_required: bool = True  # false for the default URL, whose port may be in use
 
     @property
-    def is_for_clients_here(self) -> bool:
+    def serves_only_local_clients(self) -> bool:
         """Whether the member advertises remote peer URLs, but only local client URLs."""
         clients = [Endpoint.parse("", url) for url in self.advertise_client_urls]
         peers = [Endpoint.parse("", url) for url in self.advertise_peer_urls]
@@ -93,40 +99,40 @@ class RaftConfig:
     """Raft settings: timeouts, log trimming, pre-vote and learners."""
 
     heartbeat_interval_ms: int = setting(
-        "heartbeat-interval", parsing.integer(1, 10_000), 100, "Heartbeat interval in ms."
+        "heartbeat-interval", parsing.integer_parser(1, 10_000), 100, "Heartbeat interval in ms."
     )
     election_timeout_ms: int = setting(
         "election-timeout",
-        parsing.integer(10, ELECTION_TIMEOUT_MAX_MS),
+        parsing.integer_parser(10, ELECTION_TIMEOUT_MAX_MS),
         1000,
         "Election timeout in ms, at least five heartbeat intervals. "
         "Unless given, it grows where a majority is far away.",
     )
     snapshot_count: int = setting(
         "snapshot-count",
-        parsing.integer(1, zero=SNAPSHOT_COUNT),
-        SNAPSHOT_COUNT,
+        parsing.integer_parser(1, zero=DEFAULT_SNAPSHOT_COUNT),
+        DEFAULT_SNAPSHOT_COUNT,
         "Applied entries between trims of the log; 0: 10000.",
     )
     snapshot_catchup_entries: int = setting(
         "snapshot-catchup-entries",
-        parsing.integer(0),
+        parsing.integer_parser(0),
         0,
         "Entries that a trim leaves for members that are behind. [default: half --snapshot-count]",
     )
     pre_vote: bool = setting(
         "pre-vote",
-        parsing.switch,
+        parsing.parse_bool,
         True,
         "Ask whether an election could be won before beginning one.",
     )
-    learners_max: int = setting(
+    max_learners: int = setting(
         "max-learners",
-        parsing.integer(1),
+        parsing.integer_parser(1),
         1,
         "Most learners that stay learners (member add --learner).",
     )
-    fits_distance: bool = True  # the election timeout was not set, so it may grow
+    adapts_to_rtt: bool = True  # the election timeout was not set, so it may grow
 
     def __post_init__(self) -> None:
         heartbeat_ms, election_ms = self.heartbeat_interval_ms, self.election_timeout_ms
@@ -143,9 +149,9 @@ class RaftConfig:
         return self.election_timeout_ms // self.heartbeat_interval_ms
 
     @property
-    def election_ticks_max(self) -> int:
+    def max_election_ticks(self) -> int:
         """The limit, in ticks, up to which the election timeout grows with the peers' RTT."""
-        return self.election_ticks * (ELECTION_TIMEOUT_GROWTH_MAX if self.fits_distance else 1)
+        return self.election_ticks * (ELECTION_TIMEOUT_GROWTH_MAX if self.adapts_to_rtt else 1)
 
     @property
     def catch_up_entries(self) -> int:
@@ -159,45 +165,48 @@ class LimitConfig:
 
     quota_backend_bytes: int = setting(  # negative: no quota
         "quota-backend-bytes",
-        parsing.integer(None, zero=QUOTA_BYTES),
+        parsing.integer_parser(None, zero=DEFAULT_QUOTA_BYTES),
         0,
         "Database size in bytes beyond which it may not grow; 0: 2 GiB, negative: no limit.",
     )
     max_request_bytes: int = setting(
-        "max-request-bytes", parsing.integer(1024), 1_572_864, "Largest client request in bytes."
+        "max-request-bytes",
+        parsing.integer_parser(1024),
+        1_572_864,
+        "Largest client request in bytes.",
     )
     max_txn_ops: int = setting(
-        "max-txn-ops", parsing.integer(1), 128, "Most operations in one transaction."
+        "max-txn-ops", parsing.integer_parser(1), 128, "Most operations in one transaction."
     )
-    sql_statement_s: float = setting(
+    sql_statement_timeout_s: float = setting(
         "sql-statement-timeout",
-        parsing.duration(SHORTEST_S),
+        parsing.duration_parser(MIN_TIMEOUT_S),
         "5m",
         "Processor time that the statements of an SQL request that writes may take.",
     )
-    sql_query_s: float = setting(
+    sql_query_timeout_s: float = setting(
         "sql-query-timeout",
-        parsing.duration(SHORTEST_S),
+        parsing.duration_parser(MIN_TIMEOUT_S),
         "30s",
         "Processor time that an SQL query may take until its next row.",
     )
     sql_min_cpu_percent: int = setting(
         "sql-min-cpu-percent",
-        parsing.integer(1, 100),
+        parsing.integer_parser(1, 100),
         5,
         "Percentage of a CPU to which SQL may be throttled while etcd requests are being delayed; "
         "100 disables the throttle.",
     )
     sql_memory_bytes: int = setting(
         "sql-memory-limit",
-        parsing.integer_or_zero(16 << 20),
+        parsing.integer_or_zero_parser(16 << 20),
         0,
         "Bytes of memory for all SQL statements together, at least 16 MiB; 0: an eighth of the "
         "memory of the machine or the cgroup, at most 256 MiB.",
     )
-    sql_idle_s: float = setting(
+    sql_idle_timeout_s: float = setting(
         "sql-idle-timeout",
-        parsing.duration(SHORTEST_S),
+        parsing.duration_parser(MIN_TIMEOUT_S),
         "10s",
         "Time that the client of an SQL transaction may think while others wait for it.",
     )
@@ -209,60 +218,67 @@ class JoinConfig:
 
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = setting(  # names and peer URLs
         "initial-cluster",
-        parsing.named_urls,
+        parsing.parse_named_urls,
         "",
         "NAME=PEER_URL of every server that founds the cluster, as for etcd.",
     )
     cluster_state: str = setting(
         "initial-cluster-state",
-        parsing.one_of(("new", "existing")),
+        parsing.choice_parser(("new", "existing")),
         "new",
         "existing: found no cluster, only join the members of --initial-cluster.",
     )
     cluster_token: str = setting(
         "initial-cluster-token",
-        parsing.text,
+        parsing.parse_text,
         "etcd-cluster",
         "Separates the ids of different clusters.",
     )
     cluster_init: bool = setting(
-        "cluster-init", parsing.switch, False, "Start the first server of a cluster."
+        "cluster-init", parsing.parse_bool, False, "Start the first server of a cluster."
     )
     server: tuple[str, ...] = setting(
-        "server", parsing.urls(TCP_SCHEMES), "", "Client URLs of members of the cluster to join."
+        "server",
+        parsing.urls_parser(TCP_SCHEMES),
+        "",
+        "Client URLs of members of the cluster to join.",
     )
     token: str = setting(  # read from ``token_file`` if that is set
-        "token", parsing.text, "", "Secret shared by all members of a cluster.", is_secret=True
+        "token",
+        parsing.parse_text,
+        "",
+        "Secret shared by all members of a cluster.",
+        is_secret=True,
     )
-    token_file: str = setting("token-file", parsing.text, "", "File that holds the token.")
+    token_file: str = setting("token-file", parsing.parse_text, "", "File that holds the token.")
     restore: str = setting(
         "restore",
-        parsing.text,
+        parsing.parse_text,
         "",
         "Snapshot, backup directory or bucket that a new cluster starts from.",
     )
     bump_revision: int = setting(
         "bump-revision",
-        parsing.integer(0),
+        parsing.integer_parser(0),
         0,
         "With a restore: added to the newest revision, so that no client has seen the result.",
     )
     mark_compacted: bool = setting(
         "mark-compacted",
-        parsing.switch,
+        parsing.parse_bool,
         False,
         "With --bump-revision: watchers of the old cluster are told to read anew.",
     )
 
     witness: bool = setting(
         "witness",
-        parsing.switch,
+        parsing.parse_bool,
         False,
         "Join two servers as the third that votes: without databases and clients.",
     )
     witness_log_mib: int = setting(
         "witness-log-mib",
-        parsing.integer(16, 4096),
+        parsing.integer_parser(16, 4096),
         256,
         "With --witness: MiB of the log that are kept for a server that is away.",
     )
@@ -274,7 +290,9 @@ class JoinConfig:
                 reason="a witness founds no cluster: start the two servers, then the witness with "
                 "--server URL --token TOKEN",
             )
-        if self.restore and (self.server or len(self.initial_cluster) > 1 or self.must_exist):
+        if self.restore and (
+            self.server or len(self.initial_cluster) > 1 or self.requires_existing_cluster
+        ):
             raise InvalidSetting(
                 setting="restore",
                 reason="one server begins with the snapshot, by --cluster-init and without others "
@@ -286,7 +304,7 @@ class JoinConfig:
             )
 
     @property
-    def must_exist(self) -> bool:
+    def requires_existing_cluster(self) -> bool:
         """Whether the server may only join an existing cluster, and never bootstrap one."""
         return self.cluster_state == "existing"
 
@@ -297,94 +315,97 @@ class ServingConfig:
 
     http_urls: tuple[str, ...] = setting(  # for HTTP pages and the JSON gateway, without gRPC
         "listen-client-http-urls",
-        parsing.urls(TCP_SCHEMES),
+        parsing.urls_parser(TCP_SCHEMES),
         "",
         "URLs to serve HTTP on; the client URLs then serve gRPC alone.",
     )
     max_concurrent_streams: int = setting(
         "max-concurrent-streams",
-        parsing.integer(1, STREAMS_MAX),
+        parsing.integer_parser(1, MAX_STREAMS),
         10_000,
         "Most calls that one connection may have open.",
     )
     ping_min_interval_s: float = setting(
         "grpc-keepalive-min-time",
-        parsing.duration(),
+        parsing.duration_parser(),
         "5s",
         "Clients that ping more often are disconnected.",
     )
     ping_interval_s: float = setting(
         "grpc-keepalive-interval",
-        parsing.duration(zero_s=math.inf),
+        parsing.duration_parser(zero_s=math.inf),
         "2h",
         "Silence after which a client is asked for a sign of life; 0: never.",
     )
     ping_timeout_s: float = setting(
         "grpc-keepalive-timeout",
-        parsing.duration(zero_s=math.inf),
+        parsing.duration_parser(zero_s=math.inf),
         "20s",
         "Time for that sign, after which the client is disconnected; 0: no limit.",
     )
     reuse_port: bool = setting(
-        "socket-reuse-port", parsing.switch, False, "Set SO_REUSEPORT on listening sockets."
+        "socket-reuse-port", parsing.parse_bool, False, "Set SO_REUSEPORT on listening sockets."
     )
     json_gateway: bool = setting(
-        "enable-grpc-gateway", parsing.switch, True, "Serve the API as JSON over HTTP as well."
+        "enable-grpc-gateway", parsing.parse_bool, True, "Serve the API as JSON over HTTP as well."
     )
-    origins: tuple[str, ...] = setting(
-        "cors", parsing.names_or_any, "*", "Web origins whose scripts may read answers; *: all."
+    cors_origins: tuple[str, ...] = setting(
+        "cors",
+        parsing.parse_names_or_wildcard,
+        "*",
+        "Web origins whose scripts may read answers; *: all.",
     )
-    hosts: tuple[str, ...] = setting(
+    allowed_hosts: tuple[str, ...] = setting(
         "host-whitelist",
-        parsing.names_or_any,
+        parsing.parse_names_or_wildcard,
         "*",
         "Host names that HTTP requests without TLS may be for; *: all.",
     )
-    progress_interval_s: float = setting(
+    watch_progress_interval_s: float = setting(
         "watch-progress-notify-interval",
-        parsing.duration(0.001, zero_s=600.0),
+        parsing.duration_parser(0.001, zero_s=600.0),
         "10m",
         "Time between progress notifications of watches; 0: 10m.",
     )
 
 
 @dataclass(frozen=True, slots=True)
-class ObservingConfig:
+class ObservabilityConfig:
     """Settings for logs and metrics. A threshold of ``math.inf`` means that nothing is slow."""
 
     log_level: str = setting(
-        "log-level", parsing.log_level, "info", f"One of {', '.join(parsing.LOG_LEVELS)}."
+        "log-level", parsing.parse_log_level, "info", f"One of {', '.join(parsing.LOG_LEVELS)}."
     )
     logger: str = setting(
-        "logger", parsing.one_of(("zap",)), "zap", "There is one, called as etcd's."
+        "logger", parsing.choice_parser(("zap",)), "zap", "There is one, called as etcd's."
     )
     log_format: str = setting(
         "log-format",
-        parsing.one_of(LOG_FORMATS),
+        parsing.choice_parser(LOG_FORMATS),
         LOG_FORMATS[0],
         f"One of {', '.join(LOG_FORMATS)}; json has etcd's keys.",
     )
     log_outputs: tuple[str, ...] = setting(  # default, stderr, stdout, or a file's path
         "log-outputs",
-        parsing.log_outputs,
+        parsing.parse_log_outputs,
         "default",
         "Where lines go: stderr (default), stdout, paths of files, separated by commas.",
     )
     metrics: str = setting(
         "metrics",
-        parsing.one_of((BASIC, EXTENSIVE)),
-        BASIC,
+        parsing.choice_parser((BASIC_METRICS, EXTENSIVE_METRICS)),
+        BASIC_METRICS,
         "extensive: histograms of how long calls take.",
     )
-    slow_apply_s: float = setting(
+    slow_apply_threshold_s: float = setting(
         "warning-apply-duration",
-        parsing.duration(zero_s=math.inf),
+        parsing.duration_parser(zero_s=math.inf),
         "100ms",
         "Applying committed entries that takes longer is logged and counted; 0: nothing is.",
     )
-    slow_call_s: float = setting(
+    slow_call_threshold_s: float = setting(
         "warning-unary-request-duration",
-        parsing.duration(zero_s=math.inf),
+        parsing.duration_parser(zero_s=math.inf),
         "300ms",
         "Calls that take longer are logged, ten a second at most, streams apart; 0: none is.",
     )
@@ -392,104 +413,104 @@ class ObservingConfig:
     @property
     def has_call_durations(self) -> bool:
         """Whether the histogram grpc_server_handling_seconds is exported."""
-        return self.metrics == EXTENSIVE
+        return self.metrics == EXTENSIVE_METRICS
 
 
 @dataclass(frozen=True, slots=True)
-class UpkeepConfig:
+class MaintenanceConfig:
     """Settings for automatic compaction and corruption checks. Zero disables a task."""
 
     feature_gates: tuple[tuple[str, bool], ...] = setting(
         "feature-gates",
-        feature_gates,
+        parse_feature_gates,
         "",
         "etcd's gates as NAME=true,NAME=false; InitialCorruptCheck is honoured.",
     )
     compaction_mode: str = setting(
         "auto-compaction-mode",
-        parsing.one_of((PERIODIC, REVISION)),
-        PERIODIC,
-        f"{PERIODIC}: keep the history of a time; {REVISION}: keep so many revisions.",
+        parsing.choice_parser((PERIODIC_COMPACTION, REVISION_COMPACTION)),
+        PERIODIC_COMPACTION,
+        f"{PERIODIC_COMPACTION}: keep the history of a time; {REVISION_COMPACTION}: keep so many revisions.",
     )
     retention: str = setting(
-        RETENTION,
-        parsing.text,
+        RETENTION_FLAG,
+        parsing.parse_text,
         "0",
         "History that is kept: hours or a duration such as 30m, or revisions; 0: all of it.",
     )
-    compare_every_s: float = setting(
+    corrupt_check_interval_s: float = setting(
         "corrupt-check-time",
-        parsing.duration(),
+        parsing.duration_parser(),
         "0s",
         "Time between comparisons of the members' data by the leader; 0: none.",
     )
-    compares_at_start: bool = setting(
+    initial_corrupt_check: bool = setting(
         "initial-corrupt-check",
-        parsing.switch,
+        parsing.parse_bool,
         False,
         "Compare this member's data with the others' before serving clients.",
     )
     page_check_mib_per_s: int = setting(
         "page-check-rate",
-        parsing.integer(0, 1024),
+        parsing.integer_parser(0, 1024),
         4,
         "MiB of database files that are checked a second, once a day, by their checksums; 0: none.",
     )
     downgrade_window_s: float = setting(
         "downgrade-window",
-        parsing.duration(),
+        parsing.duration_parser(),
         "1h",
         "Time after the upgrade of the last server in which the older version can be put back. "
         "Writes get no commit time stamps until it has passed.",
     )
 
     def __post_init__(self) -> None:
-        self._retained()
+        self._parse_retention()
 
     @property
-    def compact_after_s(self) -> float:
+    def retention_s(self) -> float:
         """The age up to which history is retained; 0 unless compaction is periodic."""
-        return self._retained()[0]
+        return self._parse_retention()[0]
 
     @property
-    def compact_revisions(self) -> int:
+    def retention_revisions(self) -> int:
         """The number of revisions that are retained; 0 unless compaction is by revision."""
-        return self._retained()[1]
+        return self._parse_retention()[1]
 
-    def _retained(self) -> tuple[float, int]:
+    def _parse_retention(self) -> tuple[float, int]:
         """Return (seconds, revisions). A bare number means hours or revisions (etcd behaviour).
 
         In revision mode, etcd reads a duration as a count of nanoseconds. Here that is an error.
         """
-        text, counts = self.retention, self.compaction_mode == REVISION
-        if text.isascii() and text.isdigit() and len(text) <= RETENTION_MOST_DIGITS:
+        text, counts = self.retention, self.compaction_mode == REVISION_COMPACTION
+        if text.isascii() and text.isdigit() and len(text) <= MAX_RETENTION_DIGITS:
             return (0.0, int(text)) if counts else (int(text) * 3600.0, 0)
-        found_s = parsing.seconds(text)
+        found_s = parsing.parse_duration_s(text)
         if counts or found_s is None or found_s < 0:
             wanted = "a number of revisions" if counts else "hours or a duration such as 30m"
-            raise InvalidSetting(setting=RETENTION, reason=f"{text!r} is not {wanted}")
+            raise InvalidSetting(setting=RETENTION_FLAG, reason=f"{text!r} is not {wanted}")
         return found_s, 0
 
 
 @dataclass(frozen=True, slots=True)
-class Port:
+class TlsPort:
     """The words that fill the flag names and help texts of ``TlsConfig`` for one port."""
 
     name: str
-    prefix: str  # as in etcd
-    others: str
-    dialled: str
+    flag_prefix: str  # as in etcd
+    remote_label: str
+    dialed_label: str
 
-    def named(self, one: Setting) -> Setting:
+    def specialize(self, template: Setting) -> Setting:
         """Return a setting of ``TlsConfig`` with its flag name and help text for this port."""
-        words = {"port": self.name, "prefix": self.prefix, "others": self.others}
-        words |= {"other": self.others.removesuffix("s"), "dialled": self.dialled}
-        name, summary = one.name.format(**words), one.summary.format(**words)
-        return replace(one, name=name, summary=summary)
+        words = {"port": self.name, "prefix": self.flag_prefix, "others": self.remote_label}
+        words |= {"other": self.remote_label.removesuffix("s"), "dialled": self.dialed_label}
+        name, summary = template.name.format(**words), template.help_text.format(**words)
+        return replace(template, name=name, help_text=summary)
 
 
-CLIENTS = Port("client", "", "clients", "the server that is joined through")
-PEERS = Port("peer", "peer-", "members", "members that are dialled")
+CLIENT_TLS_PORT = TlsPort("client", "", "clients", "the server that is joined through")
+PEER_TLS_PORT = TlsPort("peer", "peer-", "members", "members that are dialled")
 
 
 @dataclass(frozen=True, slots=True)
@@ -497,62 +518,64 @@ class TlsConfig:
     """The TLS settings of one port. Files are paths of PEM files, empty if not given."""
 
     cert_file: str = setting(
-        "{prefix}cert-file", parsing.text, "", "PEM certificate to serve {others} with."
+        "{prefix}cert-file", parsing.parse_text, "", "PEM certificate to serve {others} with."
     )
-    key_file: str = setting("{prefix}key-file", parsing.text, "", "PEM key of that certificate.")
+    key_file: str = setting(
+        "{prefix}key-file", parsing.parse_text, "", "PEM key of that certificate."
+    )
     trusted_ca_file: str = setting(
         "{prefix}trusted-ca-file",
-        parsing.text,
+        parsing.parse_text,
         "",
         "PEM authorities whose certificates are accepted; {others} must show one.",
     )
     client_cert_auth: bool = setting(
         "{prefix}client-cert-auth",
-        parsing.switch,
+        parsing.parse_bool,
         False,
         "Refuse {others} without a certificate.",
     )
-    auto: bool = setting(
+    auto_tls: bool = setting(
         "{prefix}auto-tls",
-        parsing.switch,
+        parsing.parse_bool,
         False,
         "Serve {others} with a certificate of the server's own making.",
     )
     crl_file: str = setting(
-        "{port}-crl-file", parsing.text, "", "Lists of revoked certificates, as PEM or DER."
+        "{port}-crl-file", parsing.parse_text, "", "Lists of revoked certificates, as PEM or DER."
     )
     client_cert_file: str = setting(  # instead of ``cert_file``
         "{prefix}client-cert-file",
-        parsing.text,
+        parsing.parse_text,
         "",
         "PEM certificate shown to {dialled}. [default: {prefix}cert-file]",
     )
     client_key_file: str = setting(
-        "{prefix}client-key-file", parsing.text, "", "PEM key of that certificate."
+        "{prefix}client-key-file", parsing.parse_text, "", "PEM key of that certificate."
     )
     allowed_names: tuple[str, ...] = setting(  # empty: any
         "{port}-cert-allowed-cn",
-        parsing.names,
+        parsing.parse_names,
         "",
         "Common names of which a {other}'s certificate must have one.",
-        only_for="peer",
+        only_for_port="peer",
     )
     allowed_hosts: tuple[str, ...] = setting(  # empty: any
         "{port}-cert-allowed-hostname",
-        parsing.names,
+        parsing.parse_names,
         "",
         "Host names of which a {other}'s certificate must have one.",
     )
 
     @property
-    def has_pair(self) -> bool:
+    def has_key_pair(self) -> bool:
         """Whether a certificate and its key were configured."""
         return bool(self.cert_file)
 
     @property
     def enabled(self) -> bool:
         """Whether this port can serve TLS."""
-        return self.has_pair or self.auto
+        return self.has_key_pair or self.auto_tls
 
     @property
     def verifies_clients(self) -> bool:
@@ -564,29 +587,29 @@ class TlsConfig:
 class SecurityConfig:
     """The TLS settings of the client and peer ports, and those that both share."""
 
-    client: TlsConfig = field(default=TlsConfig(), metadata={"port": CLIENTS})
-    peer: TlsConfig = field(default=TlsConfig(), metadata={"port": PEERS})
+    client: TlsConfig = field(default=TlsConfig(), metadata={"port": CLIENT_TLS_PORT})
+    peer: TlsConfig = field(default=TlsConfig(), metadata={"port": PEER_TLS_PORT})
     self_signed_years: int = setting(
         "self-signed-cert-validity",
-        parsing.integer(1, 100, zero=1),
+        parsing.integer_parser(1, 100, zero=1),
         1,
         "Years that certificates of --auto-tls and --peer-auto-tls last; 0: 1.",
     )
     min_version: str = setting(
         "tls-min-version",
-        parsing.one_of(TLS_VERSIONS, empty=TLS_VERSIONS[0]),
+        parsing.choice_parser(TLS_VERSIONS, empty=TLS_VERSIONS[0]),
         TLS_VERSIONS[0],
         f"Oldest version spoken, one of {', '.join(TLS_VERSIONS)}.",
     )
     max_version: str = setting(
         "tls-max-version",
-        parsing.one_of(TLS_VERSIONS, empty=""),
+        parsing.choice_parser(TLS_VERSIONS, empty=""),
         "",
         "Newest version spoken; empty: the newest there is.",
     )
     ciphers: tuple[str, ...] = setting(  # OpenSSL's names, for TLS 1.2; empty: OpenSSL's choice
         "cipher-suites",
-        parsing.cipher_suites,
+        parsing.parse_cipher_suites,
         "",
         "Cipher suites of TLS 1.2 by their IANA names, separated by commas.",
     )
@@ -611,26 +634,26 @@ class AuthConfig:
 
     jwt: JwtConfig | None = setting(  # None: simple tokens
         "auth-token",
-        parsing.token_kind,
-        parsing.SIMPLE,
+        parsing.parse_auth_token,
+        parsing.SIMPLE_TOKENS,
         "Kind of tokens: simple, or jwt with ,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=5m",
     )
     token_ttl_s: float = setting(
         "auth-token-ttl",
-        parsing.integer(1, zero=TOKEN_TTL_S),
-        TOKEN_TTL_S,
+        parsing.integer_parser(1, zero=DEFAULT_TOKEN_TTL_S),
+        DEFAULT_TOKEN_TTL_S,
         "Seconds that a simple token lasts after its last use; 0: 300.",
     )
     bcrypt_cost: int = setting(
         "bcrypt-cost",
-        parsing.integer(COST_MIN, COST_MAX, zero=COST_DEFAULT),
-        COST_DEFAULT,
+        parsing.integer_parser(MIN_BCRYPT_COST, MAX_BCRYPT_COST, zero=DEFAULT_BCRYPT_COST),
+        DEFAULT_BCRYPT_COST,
         "Cost of hashing a password; each step doubles it; 0: 10.",
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class SettingNotice:
     """A warning for the operator that a given setting has no effect."""
 
     setting: str  # as it was given: a flag with its dashes, or a variable
@@ -647,20 +670,20 @@ class ServerConfig:
     join: JoinConfig = JoinConfig()
     reset: ResetConfig = ResetConfig()
     serving: ServingConfig = ServingConfig()
-    observing: ObservingConfig = ObservingConfig()
-    upkeep: UpkeepConfig = UpkeepConfig()
+    observability: ObservabilityConfig = ObservabilityConfig()
+    maintenance: MaintenanceConfig = MaintenanceConfig()
     snapshots: SnapshotConfig = SnapshotConfig()
     security: SecurityConfig = SecurityConfig()
     authentication: AuthConfig = AuthConfig()
-    notices: tuple[Notice, ...] = ()  # to be logged
+    notices: tuple[SettingNotice, ...] = ()  # to be logged
     restore: RestoreConfig = RestoreConfig()
 
     def __post_init__(self) -> None:
         join, reset = self.join, self.reset
         restores = bool(join.restore or reset.restore_path)
-        if self.restore.given and not restores:
+        if self.restore.given_settings and not restores:
             raise InvalidSetting(
-                setting=self.restore.given[0],
+                setting=self.restore.given_settings[0],
                 reason="it requires --restore or --cluster-reset-restore-path",
             )
         if bool(join.bump_revision) != join.mark_compacted or (join.bump_revision and not restores):
@@ -670,31 +693,31 @@ class ServerConfig:
             )
 
 
-def filled(config: Any, values: Mapping[str, Any], port: Port | None = None) -> Any:
+def with_values(config: Any, values: Mapping[str, Any], port: TlsPort | None = None) -> Any:
     """Return a copy of ``config`` filled from ``values``, which maps every flag name to a value."""
     changes = {name: values[one.name] for name, one in _declared(config, port).items()}
-    parts = {name: filled(part, values, of) for name, (part, of) in _parts(config).items()}
+    parts = {name: with_values(part, values, of) for name, (part, of) in _parts(config).items()}
     return replace(config, **changes, **parts)
 
 
-def _every(config: Any, port: Port | None = None) -> Iterator[Setting]:
+def _all_settings(config: Any, port: TlsPort | None = None) -> Iterator[Setting]:
     """Yield the settings in ``config``, those of nested configs first."""
     for part, of in _parts(config).values():
-        yield from _every(part, of)
+        yield from _all_settings(part, of)
     yield from _declared(config, port).values()
 
 
-def _declared(config: Any, port: Port | None) -> dict[str, Setting]:
+def _declared(config: Any, port: TlsPort | None) -> dict[str, Setting]:
     """Return the settings that ``config`` declares directly, by field name."""
-    found = {one.name: one.metadata.get("setting") for one in fields(config)}
+    declared = {one.name: one.metadata.get("setting") for one in fields(config)}
     return {
-        name: one if port is None else port.named(one)
-        for name, one in found.items()
-        if one is not None and (port is None or one.only_for in ("", port.name))
+        name: one if port is None else port.specialize(one)
+        for name, one in declared.items()
+        if one is not None and (port is None or one.only_for_port in ("", port.name))
     }
 
 
-def _parts(config: Any) -> dict[str, tuple[Any, Port | None]]:
+def _parts(config: Any) -> dict[str, tuple[Any, TlsPort | None]]:
     """Return the nested configs by field name, each with its TLS port if it has one."""
     return {
         one.name: (one.default, one.metadata.get("port"))
@@ -703,4 +726,4 @@ def _parts(config: Any) -> dict[str, tuple[Any, Port | None]]:
     }
 
 
-SETTINGS: tuple[Setting, ...] = tuple(_every(ServerConfig()))
+SETTINGS: tuple[Setting, ...] = tuple(_all_settings(ServerConfig()))

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from dqlite_py.config.etcd_flags import NO_DISCOVERY, names_of
-from dqlite_py.config.settings import Notice
-from dqlite_py.config.sources import SettingsFile, flag_names, nearest, squeezed
+from dqlite_py.config.etcd_flags import NO_DISCOVERY_REASON, flag_aliases
+from dqlite_py.config.settings import SettingNotice
+from dqlite_py.config.sources import SettingsFile, flag_names, nearest, normalize_name
 
 _SIDE = ("cert-file", "key-file", "client-cert-auth", "trusted-ca-file", "auto-tls")
 _DIALLING = ("client-cert-file", "client-key-file")
@@ -74,91 +74,93 @@ def read_config_file(path: str) -> dict[str, Any]:
     as in etcd, and reported in the result's ``notices``. Raises InvalidSetting if the file cannot
     be read or is malformed, or if it misspells a setting that protects data or access.
     """
-    found = SettingsFile(path)
+    settings = SettingsFile(path)
     try:
         with open(path, "rb") as file:
-            text = decoded(file.read())
+            text = decode_text(file.read())
         is_toml = path.lower().endswith(".toml")
         entries = toml_entries(text) if is_toml else yaml_entries(text)
     except OSError as error:
-        raise found.refused(error.strerror or str(error)) from None
-    except Malformed as error:
-        raise found.refused(str(error), error.line) from None
+        raise settings.error_at(error.strerror or str(error)) from None
+    except MalformedSettingsFile as error:
+        raise settings.error_at(str(error), error.line) from None
     except RecursionError:
-        raise found.refused("it is nested too deeply") from None
-    _lay_flat(found, entries or [])
-    found.is_blank = entries is None or bool(found.notices and not found)
-    return found
+        raise settings.error_at("it is nested too deeply") from None
+    _flatten(settings, entries or [])
+    settings.is_blank = entries is None or bool(settings.notices and not settings)
+    return settings
 
 
-def _lay_flat(found: SettingsFile, entries: list[Entry]) -> None:
-    flags = [name for one in flag_names() for name in names_of(one)]
-    for name, entry in _settings(found, entries, [*flags, *SECTIONS]):
+def _flatten(settings: SettingsFile, entries: list[SettingsEntry]) -> None:
+    flags = [name for one in flag_names() for name in flag_aliases(one)]
+    for name, entry in _settings(settings, entries, [*flags, *SECTIONS]):
         section = SECTIONS.get(name)
         if section is None:
             value = entry.value
             if value and _is_table(value):
                 if name not in _TABLES:
-                    raise found.refused(f"{entry.key} takes a value, not a table", entry.line)
+                    raise settings.error_at(f"{entry.key} takes a value, not a table", entry.line)
                 value = {one.key: one.value for one in value}
-            found.take(name, value, entry.key, entry.line)
+            settings.add_setting(name, value, entry.key, entry.line)
         elif entry.value is not None:
             if not _is_table(entry.value):
-                raise found.refused(f"{entry.key} is no table of settings", entry.line)
-            for key, inner in _settings(found, entry.value, section):
-                found.take(section[key], inner.value, inner.key, inner.line)
+                raise settings.error_at(f"{entry.key} is no table of settings", entry.line)
+            for key, inner in _settings(settings, entry.value, section):
+                settings.add_setting(section[key], inner.value, inner.key, inner.line)
 
 
 def _is_table(value: Any) -> bool:
-    return isinstance(value, list) and all(isinstance(one, Entry) for one in value)
+    return isinstance(value, list) and all(isinstance(one, SettingsEntry) for one in value)
 
 
 def _settings(
-    found: SettingsFile, entries: list[Entry], known: Iterable[str]
-) -> Iterator[tuple[str, Entry]]:
+    settings: SettingsFile, entries: list[SettingsEntry], known: Iterable[str]
+) -> Iterator[tuple[str, SettingsEntry]]:
     """Yield the entries that are settings, with their names, and report the others.
 
     ``data_dir`` and ``Data-Dir`` both stand for data-dir.
     """
-    names = {squeezed(name): name for name in known}
-    given = {names.get(squeezed(entry.key)) for entry in entries}
+    names = {normalize_name(name): name for name in known}
+    given = {names.get(normalize_name(entry.key)) for entry in entries}
     # Without data-dir, the name determines the data directory.
     critical = (_CRITICAL if "data-dir" in given else _CRITICAL | {"name"}) - given
     for entry in entries:
-        if name := names.get(squeezed(entry.key)):
+        if name := names.get(normalize_name(entry.key)):
             yield name, entry
         else:
-            found.notices.append(_ignored(found, entry, names.values(), critical))
+            settings.notices.append(_ignored(settings, entry, names.values(), critical))
 
 
 def _ignored(
-    found: SettingsFile, entry: Entry, known: Iterable[str], critical: frozenset[str]
-) -> Notice:
+    settings: SettingsFile, entry: SettingsEntry, known: Iterable[str], critical: frozenset[str]
+) -> SettingNotice:
     """Return the warning for a key that is not a setting, or raise InvalidSetting."""
     if entry.key == "discovery-config" and entry.value:  # etcd does not ignore it
-        raise found.refused(f"{entry.key}: {NO_DISCOVERY}", entry.line)
-    place = f"{entry.key} ({found.path}, line {entry.line})"
+        raise settings.error_at(f"{entry.key}: {NO_DISCOVERY_REASON}", entry.line)
+    place = f"{entry.key} ({settings.path}, line {entry.line})"
     if replacement := _OBSOLETE.get(entry.key):
-        return Notice(place, f"etcd ignores this key too; the current setting is {replacement}")
-    meant = nearest(entry.key, known)
-    hint = f"; did you mean {meant}?" if meant else ""
-    if meant in critical:
-        raise found.refused(f"there is no setting {entry.key!r}{hint}", entry.line)
-    return Notice(place, f"there is no such setting{hint}")
+        return SettingNotice(
+            place, f"etcd ignores this key too; the current setting is {replacement}"
+        )
+    suggestion = nearest(entry.key, known)
+    hint = f"; did you mean {suggestion}?" if suggestion else ""
+    if suggestion in critical:
+        raise settings.error_at(f"there is no setting {entry.key!r}{hint}", entry.line)
+    return SettingNotice(place, f"there is no such setting{hint}")
 
 
 # --- decoding and parsing -------------------------------------------------------------------------
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_CURLY = ("\u201c", "\u201d", "\u201e", "\u2018", "\u2019", "\u201a")
+_CURLY_QUOTES = ("\u201c", "\u201d", "\u201e", "\u2018", "\u2019", "\u201a")
 
-MERGE = "tag:yaml.org,2002:merge"
+YAML_MERGE_TAG = "tag:yaml.org,2002:merge"
 
 
-class Malformed(ValueError):
+class MalformedSettingsFile(ValueError):
     """The file has invalid syntax or encoding. ``line`` is the location, or 0 if unknown."""
 
     def __init__(self, reason: str, line: int = 0) -> None:
@@ -166,7 +168,7 @@ class Malformed(ValueError):
         self.line = line
 
 
-class Entry(NamedTuple):
+class SettingsEntry(NamedTuple):
     """A key of the settings file, with its value and line. A table's value is a list of entries."""
 
     key: str
@@ -174,40 +176,42 @@ class Entry(NamedTuple):
     line: int
 
 
-def decoded(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode a settings file in UTF-8 or UTF-16. Raises MalformedSettingsFile."""
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
     if encoding == "utf-8" and data[1:2] == b"\0" != data[:1]:
         encoding = "utf-16-le"  # without a byte order mark
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise Malformed("is not UTF-8; save the file as UTF-8", line) from None
+        raise MalformedSettingsFile("is not UTF-8; save the file as UTF-8", line) from None
     if "\0" in text:  # typical of a file that was damaged by a power loss
-        raise Malformed("holds zeros and no text", text.count("\n", 0, text.index("\0")) + 1)
+        raise MalformedSettingsFile(
+            "holds zeros and no text", text.count("\n", 0, text.index("\0")) + 1
+        )
     # Text from web pages has non-breaking spaces, and old editors end lines with CR.
     return text.replace("\u00a0", " ").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def toml_entries(text: str) -> list[Entry] | None:
+def toml_entries(text: str) -> list[SettingsEntry] | None:
     """Parse TOML into entries; None if there are none. Raises MalformedSettingsFile."""
     try:
         return list(_of_toml(tomllib.loads(text), text, "")) or None
     except tomllib.TOMLDecodeError as error:
         line = re.search(r" \(at line (\d+), column \d+\)", str(error))
         reason = str(error).replace(line[0], "") if line else str(error)
-        raise Malformed(reason, int(line[1]) if line else 0) from None
+        raise MalformedSettingsFile(reason, int(line[1]) if line else 0) from None
 
 
-def _of_toml(table: dict[str, Any], text: str, section: str) -> Iterator[Entry]:
+def _of_toml(table: dict[str, Any], text: str, section: str) -> Iterator[SettingsEntry]:
     header = re.search(rf"^\s*\[\s*{re.escape(section)}\s*\]", text, re.MULTILINE)
     start = header.start() if section and header else 0
     for key, value in table.items():
-        found = re.compile(rf"^[\[\s\"']*{re.escape(key)}\b", re.MULTILINE).search(text, start)
-        line = text.count("\n", 0, found.end()) + 1 if found else 0
+        match = re.compile(rf"^[\[\s\"']*{re.escape(key)}\b", re.MULTILINE).search(text, start)
+        line = text.count("\n", 0, match.end()) + 1 if match else 0
         is_table = isinstance(value, dict)
-        yield Entry(key, list(_of_toml(value, text, key)) if is_table else value, line)
+        yield SettingsEntry(key, list(_of_toml(value, text, key)) if is_table else value, line)
 
 
 class _Loader(yaml.SafeLoader):
@@ -237,7 +241,7 @@ for _tag, _form, _first in (
     )
 
 
-def yaml_entries(text: str) -> list[Entry] | None:
+def yaml_entries(text: str) -> list[SettingsEntry] | None:
     """Parse YAML or JSON into entries; None if it is empty. Raises MalformedSettingsFile."""
     # Trailing tabs are invisible, so they must not cause an error.
     loader = _Loader(re.sub(r"[ \t]+$", "", text, flags=re.MULTILINE))
@@ -246,20 +250,20 @@ def yaml_entries(text: str) -> list[Entry] | None:
         if node is None:
             return None
         if not isinstance(node, yaml.MappingNode):
-            raise Malformed("is no table of settings", node.start_mark.line + 1)
+            raise MalformedSettingsFile("is no table of settings", node.start_mark.line + 1)
         return _of_yaml(loader, node)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        raise Malformed(
-            _plainly(error.problem or str(error)), mark.line + 1 if mark else 0
+        raise MalformedSettingsFile(
+            _explain_yaml_error(error.problem or str(error)), mark.line + 1 if mark else 0
         ) from None
     except yaml.YAMLError as error:
-        raise Malformed(str(error)) from None
+        raise MalformedSettingsFile(str(error)) from None
     finally:
         loader.dispose()
 
 
-def _plainly(problem: str) -> str:
+def _explain_yaml_error(problem: str) -> str:
     if r"'\t'" in problem:
         return "a tab begins the line; indent with spaces"
     return f"this is no YAML: {problem}"
@@ -267,23 +271,25 @@ def _plainly(problem: str) -> str:
 
 def _pairs(loader: _Loader, node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
     """Return a mapping's pairs, including those merged by ``<<`` that it does not override."""
-    own = [pair for pair in node.value if pair[0].tag != MERGE]
+    own = [pair for pair in node.value if pair[0].tag != YAML_MERGE_TAG]
     names = {str(key.value) for key, _ in own}
     loader.flatten_mapping(node)  # prepends the merged pairs
     merged = node.value[: len(node.value) - len(own)]
     return [pair for pair in merged if str(pair[0].value) not in names] + own
 
 
-def _of_yaml(loader: _Loader, node: yaml.MappingNode) -> list[Entry]:
-    found = []
+def _of_yaml(loader: _Loader, node: yaml.MappingNode) -> list[SettingsEntry]:
+    entries = []
     for key, value in _pairs(loader, node):
         line = key.start_mark.line + 1
         if not isinstance(key, yaml.ScalarNode):
-            raise Malformed("a key must be a name", line)
+            raise MalformedSettingsFile("a key must be a name", line)
         if isinstance(value, yaml.MappingNode):
-            found.append(Entry(key.value, _of_yaml(loader, value), line))
+            entries.append(SettingsEntry(key.value, _of_yaml(loader, value), line))
             continue
-        if isinstance(value, yaml.ScalarNode) and value.value.startswith(_CURLY):
-            raise Malformed(f"{key.value}: these quotes are none of YAML's; use \"", line)
-        found.append(Entry(key.value, loader.construct_object(value, deep=True), line))
-    return found
+        if isinstance(value, yaml.ScalarNode) and value.value.startswith(_CURLY_QUOTES):
+            raise MalformedSettingsFile(
+                f"{key.value}: these quotes are none of YAML's; use \"", line
+            )
+        entries.append(SettingsEntry(key.value, loader.construct_object(value, deep=True), line))
+    return entries

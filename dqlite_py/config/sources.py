@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dqlite_py.config.backup_settings import ONE_TIME_FLAGS
-from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, variable
-from dqlite_py.config.etcd_flags import UNSERVED, Unserved, names_of
-from dqlite_py.config.settings import SETTINGS, Notice
+from dqlite_py.config.backup_settings import RECOVERY_ONLY_FLAGS
+from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, env_variable_name
+from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
+from dqlite_py.config.settings import SETTINGS, SettingNotice
 from dqlite_py.errors import InvalidSetting
 from dqlite_py.records import dataclass
 
 # Variables that are not settings. Kubernetes, for example, sets some for a service named "etcd".
 _NOT_OURS = ("ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "DQLITE_PY_CONFIG_FILE")
-ALIKE = 0.75  # difflib's ratio; allows one wrong letter in a name of four
+MIN_SIMILARITY = 0.75  # difflib's ratio; allows one wrong letter in a name of four
 _MAY_BE_EMPTY = frozenset(setting.name for setting in SETTINGS if setting.may_be_empty)
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class GivenValue:
     """The unparsed value of a setting, and the flag or variable that supplied it."""
 
     source: str  # "--name", or the name of a variable
@@ -29,7 +29,7 @@ class Given:
 def flag_names() -> list[str]:
     """Return the name of every flag, without the ``experimental-`` aliases."""
     served = [setting.name for setting in SETTINGS]
-    return [*served, *(flag.name for flag in UNSERVED if flag.name not in served)]
+    return [*served, *(flag.name for flag in UNSUPPORTED_FLAGS if flag.name not in served)]
 
 
 class SettingsFile(dict[str, Any]):
@@ -39,35 +39,35 @@ class SettingsFile(dict[str, Any]):
         super().__init__()
         self.path = path
         self.is_blank = False  # the file has no key, not even one without a value
-        self.notices: list[Notice] = []  # about keys that are not settings
-        self._places: dict[str, tuple[int, str]] = {}
+        self.notices: list[SettingNotice] = []  # about keys that are not settings
+        self._locations: dict[str, tuple[int, str]] = {}
 
-    def take(self, flag: str, value: Any, key: str, line: int) -> None:
+    def add_setting(self, flag: str, value: Any, key: str, line: int) -> None:
         """Add the setting found at ``line``. Raises InvalidSetting if it is a duplicate."""
         if flag in self:
-            earlier, _ = self._places[flag]
-            raise self.refused(f"{key!r} is given in line {earlier} already", line)
+            earlier, _ = self._locations[flag]
+            raise self.error_at(f"{key!r} is given in line {earlier} already", line)
         self[flag] = value
-        self._places[flag] = (line, key)
+        self._locations[flag] = (line, key)
 
-    def refused(self, reason: str, line: int = 0) -> InvalidSetting:
+    def error_at(self, reason: str, line: int = 0) -> InvalidSetting:
         """Return an InvalidSetting error that names the file and the line."""
         place = f"{self.path}, line {line}" if line else self.path
         return InvalidSetting(setting="config-file", reason=f"{place}: {reason}")
 
-    def located(self, error: InvalidSetting) -> InvalidSetting:
+    def with_location(self, error: InvalidSetting) -> InvalidSetting:
         """Return ``error`` with the file's line and key, if its setting is in this file."""
-        for name in names_of(error.setting):
-            if name in self._places:
-                line, key = self._places[name]
-                return self.refused(f"{key}: {error.reason}", line)
+        for name in flag_aliases(error.setting):
+            if name in self._locations:
+                line, key = self._locations[name]
+                return self.error_at(f"{key}: {error.reason}", line)
         return error
 
 
-class Sources:
+class SettingSources:
     """Looks up settings in flags, environment variables and a file, with etcd's precedence.
 
-    A file that is not empty replaces the other sources, except for ``ONE_TIME_FLAGS`` on the
+    A file that is not empty replaces the other sources, except for ``RECOVERY_ONLY_FLAGS`` on the
     command line. Otherwise a flag overrides a variable, and DQLITE_PY_NAME overrides ETCD_NAME. The
     keys of ``flags`` and ``file`` are flag names; a flag whose value is None was not given.
     """
@@ -80,28 +80,34 @@ class Sources:
         self._environ = environ
         self._file = file
         if file:
-            self._note_overruled()
+            self._warn_of_overridden()
         else:
-            self._note_unknown()
+            self._warn_of_unknown()
 
-    def find(self, name: str) -> Given | None:
+    def find(self, name: str) -> GivenValue | None:
         """Return the value that was given for the flag ``name``, or None."""
-        if self._file and not (name in ONE_TIME_FLAGS and name in self._flags):
+        if self._file and not (name in RECOVERY_ONLY_FLAGS and name in self._flags):
             return next(
-                (Given(f"--{one}", self._file[one]) for one in names_of(name) if one in self._file),
+                (
+                    GivenValue(f"--{one}", self._file[one])
+                    for one in flag_aliases(name)
+                    if one in self._file
+                ),
                 None,
             )
         flags = [
-            Given(f"--{one}", self._flags[one]) for one in names_of(name) if one in self._flags
+            GivenValue(f"--{one}", self._flags[one])
+            for one in flag_aliases(name)
+            if one in self._flags
         ]
-        variables = [Given(one, self._environ[one]) for one in self._set_variables(name)]
+        variables = [GivenValue(one, self._environ[one]) for one in self._set_variables(name)]
         if flags:
             for shadowed in variables:
-                notice = Notice(shadowed.source, f"{flags[0].source} is given")
+                notice = SettingNotice(shadowed.source, f"{flags[0].source} is given")
                 if notice not in self.notices:
                     self.notices.append(notice)
-        found = flags or variables
-        return found[0] if found else None
+        candidates = flags or variables
+        return candidates[0] if candidates else None
 
     def value(self, setting: Setting) -> Any:
         """Return the parsed value of ``setting``, or its default. Raises InvalidSetting."""
@@ -109,7 +115,7 @@ class Sources:
         value = setting.default if given is None or given.value is None else given.value
         return setting.parse(setting.name, value)
 
-    def check(self, flag: Unserved) -> None:
+    def check_unsupported(self, flag: UnsupportedFlag) -> None:
         """Add a notice if an unsupported flag has a non-default value, or raise InvalidSetting.
 
         The value is always parsed, so that an invalid one is rejected as in etcd.
@@ -120,41 +126,41 @@ class Sources:
         value = flag.parse(flag.name, given.value)
         if value == flag.parse(flag.name, flag.default):
             return
-        if flag.refused:
+        if flag.is_refused:
             raise InvalidSetting(setting=flag.name, reason=flag.reason)
-        self.notices.append(Notice(given.source, flag.reason))
+        self.notices.append(SettingNotice(given.source, flag.reason))
 
     def _set_variables(self, name: str) -> list[str]:
         every = [
-            variable(one, prefix)
+            env_variable_name(one, prefix)
             for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX)
-            for one in names_of(name)
+            for one in flag_aliases(name)
         ]
         may_be_empty = name in _MAY_BE_EMPTY
         return [
             one for one in every if one in self._environ and (self._environ[one] or may_be_empty)
         ]
 
-    def _note_overruled(self) -> None:
-        given = [f"--{name}" for name in self._flags if name not in ONE_TIME_FLAGS]
+    def _warn_of_overridden(self) -> None:
+        given = [f"--{name}" for name in self._flags if name not in RECOVERY_ONLY_FLAGS]
         given += [one for name in flag_names() for one in self._set_variables(name)]
-        self.notices += [Notice(one, "--config-file stands alone") for one in given]
+        self.notices += [SettingNotice(one, "--config-file stands alone") for one in given]
 
-    def _note_unknown(self) -> None:
-        names = [name for one in flag_names() for name in names_of(one)]
+    def _warn_of_unknown(self) -> None:
+        names = [name for env_name in flag_names() for name in flag_aliases(env_name)]
         for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX):
-            known = {variable(name, prefix) for name in names}
-            for one in sorted(self._environ):
-                if not one.startswith(prefix) or one in known or one in _NOT_OURS:
+            known = {env_variable_name(name, prefix) for name in names}
+            for env_name in sorted(self._environ):
+                if not env_name.startswith(prefix) or env_name in known or env_name in _NOT_OURS:
                     continue
-                meant = nearest(one.removeprefix(prefix), names)
-                hint = f"; did you mean {variable(meant, prefix)}?" if meant else ""
+                meant = nearest(env_name.removeprefix(prefix), names)
+                hint = f"; did you mean {env_variable_name(meant, prefix)}?" if meant else ""
                 # Other DQLITE_PY_ variables may be meant for the client commands.
                 if hint or prefix == ETCD_ENV_PREFIX:
-                    self.notices.append(Notice(one, f"there is no such setting{hint}"))
+                    self.notices.append(SettingNotice(env_name, f"there is no such setting{hint}"))
 
 
-def squeezed(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a name in lower case, without dashes and underscores."""
     return name.lower().replace("-", "").replace("_", "")
 
@@ -163,6 +169,6 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
     """Return the item of ``known`` that is most similar to ``name``, or None if none is close."""
     from difflib import get_close_matches  # imported lazily, because typos are rare
 
-    by_squeezed = {squeezed(one): one for one in known}
-    found = get_close_matches(squeezed(name), by_squeezed, n=1, cutoff=ALIKE)
-    return by_squeezed[found[0]] if found else None
+    by_squeezed = {normalize_name(one): one for one in known}
+    matches = get_close_matches(normalize_name(name), by_squeezed, n=1, cutoff=MIN_SIMILARITY)
+    return by_squeezed[matches[0]] if matches else None

@@ -15,14 +15,18 @@ from django.db.backends.utils import debug_transaction
 
 import dqlite_py.client
 from dqlite_py.client import Connection, Cursor, TransactionLost
-from dqlite_py.django.client import DatabaseClient, url_of
+from dqlite_py.django.client import DatabaseClient, connection_url
 from dqlite_py.django.creation import DatabaseCreation
 from dqlite_py.django.features import DatabaseFeatures
 from dqlite_py.django.operations import DatabaseOperations
 
 # The driver's isolation level for each of Django's transaction modes. In a deferred transaction,
 # SQLite refuses a write if the data read before has changed; the driver calls that SERIALIZABLE.
-LEVELS: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMMEDIATE", "IMMEDIATE": "IMMEDIATE"}
+ISOLATION_LEVEL_BY_MODE: Final = {
+    "DEFERRED": "SERIALIZABLE",
+    "EXCLUSIVE": "IMMEDIATE",
+    "IMMEDIATE": "IMMEDIATE",
+}
 
 
 @contextmanager
@@ -56,30 +60,32 @@ class DatabaseWrapper(base.DatabaseWrapper):
         settings = self.settings_dict
         if not settings["NAME"]:
             raise ImproperlyConfigured("settings.DATABASES needs the NAME of a database")
-        given = {"create": True, **settings["OPTIONS"]}
-        asked = str(given.pop("transaction_mode", None) or "").upper()
-        mode = asked or "DEFERRED"
-        if mode not in LEVELS:
-            raise ImproperlyConfigured(f"transaction_mode is one of {', '.join(LEVELS)}")
+        options = {"create": True, **settings["OPTIONS"]}
+        requested = str(options.pop("transaction_mode", None) or "").upper()
+        mode = requested or "DEFERRED"
+        if mode not in ISOLATION_LEVEL_BY_MODE:
+            raise ImproperlyConfigured(
+                f"transaction_mode is one of {', '.join(ISOLATION_LEVEL_BY_MODE)}"
+            )
         self.transaction_mode = mode
-        self._begin = f"BEGIN {asked}".rstrip()  # shown in Django's query log
-        self.init_commands = str(given.pop("init_command", "")).split(";")
+        self._begin = f"BEGIN {requested}".rstrip()  # shown in Django's query log
+        self.init_commands = str(options.pop("init_command", "")).split(";")
         for name in ("user", "password"):
             if settings[name.upper()]:
-                given[name] = settings[name.upper()]
+                options[name] = settings[name.upper()]
         return {
-            "url": url_of(settings),
+            "url": connection_url(settings),
             "detect_types": PARSE_DECLTYPES | PARSE_COLNAMES,
             "foreign_keys": True,
-            **given,
+            **options,
             "isolation_level": None,
         }
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Connection:
         """Open a connection in autocommit mode, and run the ``init_command`` statements on it."""
         connection = dqlite_py.client.connect(**conn_params)
-        connection.session.release_commits = False  # a savepoint belongs to its atomic block
-        connection.session.ddl_begins = True
+        connection.session.commits_on_release = False  # a savepoint belongs to its atomic block
+        connection.session.ddl_begins_transaction = True
         for command in filter(None, map(str.strip, self.init_commands)):
             connection.execute(command)
         return connection
@@ -91,7 +97,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def create_cursor(self, name: str | None = None) -> Cursor:
         """Return a cursor that accepts Django's ``%s`` placeholders."""
         del name
-        cursor: Cursor = self.connection.cursor(factory=FormatCursor)
+        cursor: Cursor = self.connection.cursor(factory=FormatStyleCursor)
         return cursor
 
     def is_usable(self) -> bool:
@@ -105,7 +111,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
     # --- transactions -----------------------------------------------------------------------
     def _set_autocommit(self, autocommit: bool) -> None:
         with self.wrap_database_errors:
-            self.connection.isolation_level = None if autocommit else LEVELS[self.transaction_mode]
+            self.connection.isolation_level = (
+                None if autocommit else ISOLATION_LEVEL_BY_MODE[self.transaction_mode]
+            )
 
     def _start_transaction_under_autocommit(self) -> None:
         """Let the next write begin a transaction, so that read-only blocks do not block writers."""
@@ -144,7 +152,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             return not cursor.execute("PRAGMA foreign_keys").fetchone()[0]
 
 
-class FormatCursor(Cursor):
+class FormatStyleCursor(Cursor):
     """A cursor that accepts Django's placeholders ``%s`` and ``%(name)s``, and ``%%`` for ``%``."""
 
     convert_query = base.SQLiteCursorWrapper.convert_query

@@ -17,7 +17,7 @@ _FLAGS: Final = {"cafile": "--cacert", "certfile": "--cert", "keyfile": "--key"}
 _HAS_PORT: Final = re.compile(r"([^:]+|\[[^]]*\]):\d+")
 
 
-def url_of(settings: Mapping[str, Any]) -> str:
+def connection_url(settings: Mapping[str, Any]) -> str:
     """Return the driver's URL for an entry of ``DATABASES``.
 
     PORT applies to hosts without a port.
@@ -45,7 +45,7 @@ class DatabaseClient(BaseDatabaseClient):
         options = settings_dict["OPTIONS"]
         secure = bool(options.get("tls") or options.keys() & _FLAGS.keys())
         scheme = "https" if secure else "http"
-        servers = Settings.parse(url_of(settings_dict)).addresses
+        servers = Settings.parse(connection_url(settings_dict)).addresses
         endpoints = ",".join(f"{scheme}://{address}" for address in servers)
         command = [cls.executable_name, "sql", "--endpoints", endpoints]
         for name, flag in _FLAGS.items():

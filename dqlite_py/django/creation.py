@@ -11,26 +11,26 @@ from django.db.backends.base.creation import BaseDatabaseCreation
 
 import dqlite_py.client
 from dqlite_py.client import databases
-from dqlite_py.client.servers import Servers
+from dqlite_py.client.servers import FailoverClient
 from dqlite_py.client.session import open_session
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import finish
+from dqlite_py.client.wire import run_blocking
 
 
 class DatabaseCreation(BaseDatabaseCreation):
     """The manager of test databases, which uses the cluster's admin calls instead of files."""
 
-    def _ask(self, question: Callable[[Servers], Any]) -> Any:
+    def _run_admin_call(self, call: Callable[[FailoverClient], Any]) -> Any:
         """Run an administrative call on a temporary session, and return its result."""
-        given = self.connection.get_connection_params()
-        session = open_session(Settings.parse(**given))
+        params = self.connection.get_connection_params()
+        session = open_session(Settings.parse(**params))
         try:
-            return finish(question(session.servers))
+            return run_blocking(call(session.servers))
         finally:
-            finish(session.close())
+            run_blocking(session.close())
 
     def _exists(self, name: str) -> bool:
-        return name in [one.name for one in self._ask(databases.listed)]
+        return name in [one.name for one in self._run_admin_call(databases.list_databases)]
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         name: str = self._get_test_db_name()
@@ -43,7 +43,7 @@ class DatabaseCreation(BaseDatabaseCreation):
                     self.log("Tests cancelled.")
                     sys.exit(1)
             self._destroy_test_db(name, verbosity)
-        self._ask(lambda servers: databases.create(servers, name))
+        self._run_admin_call(lambda servers: databases.create_database(servers, name))
         return name
 
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:
@@ -52,13 +52,13 @@ class DatabaseCreation(BaseDatabaseCreation):
             if keepdb:
                 return
             self._destroy_test_db(name, verbosity)
-        given = self.connection.get_connection_params()
+        params = self.connection.get_connection_params()
         with (
-            closing(dqlite_py.client.connect(**given)) as one,
-            closing(dqlite_py.client.connect(**given | {"database": name})) as other,
+            closing(dqlite_py.client.connect(**params)) as source,
+            closing(dqlite_py.client.connect(**params | {"database": name})) as target,
         ):
-            one.backup(other)
+            source.backup(target)
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         del verbosity
-        self._ask(lambda servers: databases.drop(servers, test_database_name))
+        self._run_admin_call(lambda servers: databases.drop_database(servers, test_database_name))

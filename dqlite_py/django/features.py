@@ -8,7 +8,7 @@ from django.db.backends.sqlite3 import features
 from django.utils.functional import cached_property
 
 # The tests of Django's own suite that do not apply to this backend, by reason.
-SKIPPED: Final = {
+SKIPPED_DJANGO_TESTS: Final = {
     "It is about files, and the program sqlite3": {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
         "backends.sqlite.test_creation.TestDbSignatureTests.test_get_test_db_clone_settings_name",
@@ -49,4 +49,4 @@ class DatabaseFeatures(features.DatabaseFeatures):
     @cached_property  # type: ignore[untyped-decorator]
     def django_test_skips(self) -> dict[str, set[str]]:
         """Return the tests of Django's own suite to skip, grouped by reason."""
-        return {**super().django_test_skips, **SKIPPED}
+        return {**super().django_test_skips, **SKIPPED_DJANGO_TESTS}

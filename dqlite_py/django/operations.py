@@ -8,7 +8,7 @@ from typing import Any, Final
 from django.db.backends.sqlite3 import operations
 
 # The limit for the values of one statement. By default, servers accept requests of 1.5 MiB.
-_VALUES_BYTES_MAX: Final = 512 << 10
+_MAX_VALUES_BYTES: Final = 512 << 10
 _REFERRING: Final = """
     WITH RECURSIVE found(name) AS (
         SELECT %s UNION SELECT t.name FROM found, sqlite_master t, pragma_foreign_key_list(t.name) k
@@ -21,10 +21,10 @@ class DatabaseOperations(operations.DatabaseOperations):
 
     def bulk_batch_size(self, fields: Sequence[Any], objs: Sequence[Any]) -> int:
         """Return how many objects fit into one statement, by parameter count and by size."""
-        most: int = super().bulk_batch_size(fields, objs)
+        max_count: int = super().bulk_batch_size(fields, objs)
         names = [name for field in fields if (name := getattr(field, "attname", None))]
         largest = max((_size(one, names) for one in objs), default=0)
-        return min(most, max(1, _VALUES_BYTES_MAX // largest)) if largest else most
+        return min(max_count, max(1, _MAX_VALUES_BYTES // largest)) if largest else max_count
 
     def force_group_by(self) -> list[str]:
         """Return no GROUP BY clause, because the servers' SQLite accepts HAVING without one."""
@@ -49,15 +49,15 @@ class DatabaseOperations(operations.DatabaseOperations):
 
     def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
         """Return parameters as SQL literals for the query log, without contacting a server."""
-        return tuple(map(_quoted, params))
+        return tuple(map(_sql_literal, params))
 
 
-def _size(one: Any, names: Iterable[str]) -> int:
-    values = (getattr(one, name, None) for name in names)
+def _size(instance: Any, names: Iterable[str]) -> int:
+    values = (getattr(instance, name, None) for name in names)
     return sum(len(value) for value in values if isinstance(value, str | bytes))
 
 
-def _quoted(value: Any) -> str:
+def _sql_literal(value: Any) -> str:
     if value is None:
         return "NULL"
     if isinstance(value, int | float):

@@ -9,20 +9,20 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from dqlite_py.client import Connecting, Connection, OperationalError, databases
-from dqlite_py.client.connection import opened
+from dqlite_py.client.connection import open_connection
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import finish
-from dqlite_py.config import flag_names, load, names_of
-from dqlite_py.embedded.session import InsideSession, open_async_session
-from dqlite_py.embedded.thread import ELSEWHERE, MemberThread
+from dqlite_py.client.wire import run_blocking
+from dqlite_py.config import flag_aliases, flag_names, load
+from dqlite_py.embedded.session import InProcessSession, open_async_session
+from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
 from dqlite_py.errors import InvalidSetting, ServerStopped, StartRefused
 from dqlite_py.server.backup_checks import require_valid_backup_settings
-from dqlite_py.system.log_fields import FieldsTold
+from dqlite_py.system.log_fields import InlineFieldsHandler
 
 log = logging.getLogger(__name__)
-FIELDS_TOLD = FieldsTold()
+LOG_FIELDS_HANDLER = InlineFieldsHandler()
 
-STOP_MAX_S: Final = 15.0  # stopping normally takes a second or two
+STOP_TIMEOUT_S: Final = 15.0  # stopping normally takes a second or two
 Urls = str | Sequence[str]
 
 
@@ -54,12 +54,12 @@ class Node:
         flags: Mapping[str, Any] | None = None,
         failed: Callable[[BaseException], None] | None = None,
     ) -> None:
-        logging.getLogger("dqlite_py").addHandler(FIELDS_TOLD)
-        further = {one.replace("_", "-"): value for one, value in (flags or {}).items()}
-        known = {every for one in flag_names() for every in names_of(one)}
-        for one in further.keys() - known:
-            raise InvalidSetting(setting=one, reason="there is no such setting")
-        given = {
+        logging.getLogger("dqlite_py").addHandler(LOG_FIELDS_HANDLER)
+        extra_flags = {flag.replace("_", "-"): value for flag, value in (flags or {}).items()}
+        known = {every for flag in flag_names() for every in flag_aliases(flag)}
+        for flag in extra_flags.keys() - known:
+            raise InvalidSetting(setting=flag, reason="there is no such setting")
+        settings = {
             "name": name,
             "data-dir": str(data_dir),
             "listen-client-urls": listen_client_urls,
@@ -68,15 +68,15 @@ class Node:
             "server": server,
             "token": token,
         }
-        self._config = load({**given, **further}, {}, {})
+        self._config = load({**settings, **extra_flags}, {}, {})
         require_valid_backup_settings(self._config)
-        if self._config.reset.ends:
+        if self._config.reset.reset_and_exit:
             reason = "is for `dqlite-py server`; force_new_cluster does it here"
             raise InvalidSetting(setting="cluster-reset", reason=reason)
         for notice in self._config.notices:
             extra = {"setting": notice.setting, "reason": notice.reason}
             log.warning("a setting has no effect", extra=extra)
-        self._tell = failed
+        self._on_failure = failed
         self._failure: BaseException | None = None
         self._member: MemberThread | None = None
 
@@ -90,10 +90,10 @@ class Node:
         self._raise_failure()
         if self._member is not None:
             raise StartRefused(reason="it runs already")
-        member = self._member = MemberThread(self._config, self._failed)
+        member = self._member = MemberThread(self._config, self._handle_failure)
         member.start()
         try:
-            member.opened.result(timeout_s)
+            member.server_future.result(timeout_s)
         except NotYet:
             self.stop()
             raise StartRefused(reason=f"not started within {timeout_s:g} s") from None
@@ -109,8 +109,8 @@ class Node:
         Raises TimeoutError if it has not stopped after 15 seconds.
         """
         member, self._member = self._member, None
-        if member is not None and not member.stop(STOP_MAX_S):
-            raise TimeoutError(f"the member has not ended within {STOP_MAX_S:g} s")
+        if member is not None and not member.stop(STOP_TIMEOUT_S):
+            raise TimeoutError(f"the member has not ended within {STOP_TIMEOUT_S:g} s")
         self._raise_failure()
 
     def ready(self, timeout_s: float = 0.0) -> bool:
@@ -121,7 +121,7 @@ class Node:
         if self._member is None:
             return False
         try:
-            self._member.ready.result(timeout_s)
+            self._member.ready_future.result(timeout_s)
         except (NotYet, ServerStopped):
             return False
         return True
@@ -136,7 +136,9 @@ class Node:
         exist.
         """
         factory = settings.pop("factory", Connection)
-        return opened(InsideSession(self._settings(database, settings), self._running()), factory)
+        return open_connection(
+            InProcessSession(self._settings(database, settings), self._running()), factory
+        )
 
     def aconnect(self, database: str, **settings: Any) -> Connecting:
         """Open an in-process asyncio connection. Await the result, or use it in ``async with``.
@@ -157,7 +159,7 @@ class Node:
         """
         connection = self.connect(database)
         try:
-            finish(databases.set_quota(connection.session.servers, database, quota_bytes))
+            run_blocking(databases.set_quota(connection.session.servers, database, quota_bytes))
         finally:
             connection.close()
 
@@ -180,15 +182,15 @@ class Node:
         self._raise_failure()
         if self._member is None:
             raise OperationalError("the member does not run")
-        if self._member.is_elsewhere:
-            raise OperationalError(ELSEWHERE)
+        if self._member.is_in_parent_process:
+            raise OperationalError(FORKED_MESSAGE)
         return self._member
 
-    def _failed(self, error: BaseException) -> None:
-        if self._tell is None:
+    def _handle_failure(self, error: BaseException) -> None:
+        if self._on_failure is None:
             self._failure = error
         else:
-            self._tell(error)
+            self._on_failure(error)
 
     def _raise_failure(self) -> None:
         failure, self._failure = self._failure, None

@@ -9,117 +9,152 @@ from typing import Any, Final
 
 from dqlite_py import sqltext
 from dqlite_py.client import statements
-from dqlite_py.client.exceptions import OperationalError, from_statement, interrupted
-from dqlite_py.client.pragmas import ERROR, asks_connection
-from dqlite_py.client.rows import Rows
-from dqlite_py.client.servers import Servers
-from dqlite_py.client.session import Session, Values
+from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
+from dqlite_py.client.pragmas import SQLITE_ERROR, depends_on_connection_state
+from dqlite_py.client.rows import ResultSet
+from dqlite_py.client.servers import FailoverClient
+from dqlite_py.client.session import DriverSession, ParameterValues
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.values import Verbatim, adapted, has_adapter
+from dqlite_py.client.values import UnadaptedValue, apply_adapter, has_adapter
 from dqlite_py.embedded.thread import MemberThread
-from dqlite_py.embedded.wire import AsyncInsideWire, InsideWire
+from dqlite_py.embedded.wire import AsyncInProcessTransport, InProcessTransport
 from dqlite_py.errors import DqliteError
-from dqlite_py.sql.values import state, statement_error
-from dqlite_py.sqlite.lending import Lending
-from dqlite_py.sqlite.statements import ANYBODYS, Found, StatementError, look, refusal
+from dqlite_py.sql.values import decode_connection_state, encode_error
+from dqlite_py.sqlite.lending import AppFunctions
+from dqlite_py.sqlite.statements import (
+    DEFAULT_CONNECTION_STATE,
+    DirectQueryResult,
+    StatementError,
+    direct_query_error,
+    run_direct_query,
+)
 
-LOOKS: Final = 5  # for a query that uses Python functions, which no server can run
-HERE: Final = ("local", "linearizable")
+MAX_APP_FUNCTION_ATTEMPTS: Final = (
+    5  # for a query that uses Python functions, which no server can run
+)
+DIRECT_READ_LEVELS: Final = ("local", "linearizable")
 # Types that SQLite binds directly. The driver converts or refuses all others.
-PLAIN: Final = frozenset((int, float, str, bytes, type(None)))
-PLAINS: Final = frozenset((tuple, list, dict))
+NATIVE_VALUE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
+NATIVE_CONTAINER_TYPES: Final = frozenset((tuple, list, dict))
 
 
-class InsideSession(Session):
+class InProcessSession(DriverSession):
     """A session that runs most reads outside a transaction directly in the caller's thread.
 
     All other statements go to the member through the in-process transport.
     """
 
     def __init__(self, settings: Settings, member: MemberThread) -> None:
-        super().__init__(settings, Servers(settings, lambda _address: InsideWire(member)))
+        super().__init__(
+            settings, FailoverClient(settings, lambda _address: InProcessTransport(member))
+        )
         self._name = settings.database
         self._member = member
-        self._read = member.directory.read_directly
-        self.lending = Lending()
+        self._read = member.databases.read_on_caller_thread
+        self.app_functions = AppFunctions()
 
-    async def execute(self, sql: str, values: Values, consistency: str | None = None) -> Rows:
+    async def execute(
+        self, sql: str, values: ParameterValues, consistency: str | None = None
+    ) -> ResultSet:
         """Run one statement, directly if it is an eligible read, else through the member."""
-        wanted = consistency or self.settings.consistency
-        if not (type(values) in PLAINS and wanted in HERE and self._reads_here(sql, wanted)):
+        level = consistency or self.settings.consistency
+        if not (
+            type(values) in NATIVE_CONTAINER_TYPES
+            and level in DIRECT_READ_LEVELS
+            and self._can_read_directly(sql, level)
+        ):
             return await super().execute(sql, values, consistency)
-        kinds = _kinds(values)
-        if not PLAIN.issuperset(kinds):
+        types = _value_types(values)
+        if not NATIVE_VALUE_TYPES.issuperset(types):
             return await super().execute(sql, values, consistency)
         bound = values
-        if any(map(has_adapter, kinds)):
-            bound = _converted(adapted, sql, values)
-            values, kinds = _converted(Verbatim, sql, bound), _kinds(bound)
-        if PLAIN.issuperset(kinds) and (wanted == "local" or self._is_newest()):
+        if any(map(has_adapter, types)):
+            bound = _convert_parameters(apply_adapter, sql, values)
+            values, types = _convert_parameters(UnadaptedValue, sql, bound), _value_types(bound)
+        if NATIVE_VALUE_TYPES.issuperset(types) and (level == "local" or self._try_read_barrier()):
             before = self.servers.interruptions
-            found = await self._look(sql, bound)
-            if found is not None:
+            result = await self._read_directly(sql, bound)
+            if result is not None:
                 self.trace(sql)
-                return Rows.found(found.columns, found.rows)
+                return ResultSet.from_local_rows(result.columns, result.rows)
             if self.servers.interruptions != before:
-                raise interrupted()
+                raise interrupted_error()
         return await super().execute(sql, values, consistency)
 
-    async def _look(self, sql: str, values: Values) -> Found | None:
+    async def _read_directly(self, sql: str, values: ParameterValues) -> DirectQueryResult | None:
         """Run a query in this thread, with the program's Python functions. None if that fails."""
-        names, kept = self.lending.names, self.kept.asked_by(sql)  # a view may read the counters
-        known = ANYBODYS if kept is None else state(kept)
+        names, message = (
+            self.app_functions.names,
+            self.session_state.state_for_query(sql),
+        )  # a view may read the counters
+        connection_state = (
+            DEFAULT_CONNECTION_STATE if message is None else decode_connection_state(message)
+        )
         if not names or names.isdisjoint(map(str.lower, sqltext.token_texts(sql))):
-            return self._read(self._name, partial(look, sql=sql, parameters=values, state=known))
+            return self._read(
+                self._name,
+                partial(run_direct_query, sql=sql, parameters=values, state=connection_state),
+            )
 
-        def with_functions(connection: object) -> Found | StatementError | None:
-            with self.lending.lent(connection):
-                found = look(connection, sql, values, known)
-                if found is not None or self.lending.error is not None:
-                    return found
-                return refusal(connection, sql, values, known)  # no server could report this error
+        def with_functions(connection: object) -> DirectQueryResult | StatementError | None:
+            with self.app_functions.installed_on(connection):
+                result = run_direct_query(connection, sql, values, connection_state)
+                if result is not None or self.app_functions.error is not None:
+                    return result
+                return direct_query_error(
+                    connection, sql, values, connection_state
+                )  # no server could report this error
 
-        for _ in range(LOOKS):
-            found = self._read(self._name, with_functions)
-            if isinstance(found, StatementError):
-                raise from_statement(statement_error(found))
-            if found is not None:
-                return found
-            if self.lending.error is not None:
+        for _ in range(MAX_APP_FUNCTION_ATTEMPTS):
+            result = self._read(self._name, with_functions)
+            if isinstance(result, StatementError):
+                raise from_statement_error(encode_error(result))
+            if result is not None:
+                return result
+            if self.app_functions.error is not None:
                 text = "user-defined function raised exception"
-                raise OperationalError(text, ERROR, "SQLITE_ERROR") from self.lending.error
+                raise OperationalError(
+                    text, SQLITE_ERROR, "SQLITE_ERROR"
+                ) from self.app_functions.error
             # The database is closed, or a write is uncommitted. A read through the member waits for
             # both.
             (await super().execute("SELECT 1", ())).close()
         return None
 
-    def _reads_here(self, sql: str, wanted: str) -> bool:
-        if self.closed or self.in_transaction or self._commit_failure or self._member.is_elsewhere:
+    def _can_read_directly(self, sql: str, level: str) -> bool:
+        if (
+            self.closed
+            or self.in_transaction
+            or self._commit_failure
+            or self._member.is_in_parent_process
+        ):
             return False
         if not self.autocommit:
             if self.isolation_level == "IMMEDIATE":
                 return False
-            if self.isolation_level == "SERIALIZABLE" and wanted == "linearizable":
+            if self.isolation_level == "SERIALIZABLE" and level == "linearizable":
                 return False  # the next transaction must know which version was read
-        return statements.reads(sql) and not asks_connection(sql)
+        return statements.is_read_only(sql) and not depends_on_connection_state(sql)
 
-    def _is_newest(self) -> bool:
+    def _try_read_barrier(self) -> bool:
         """Block until all acknowledged writes are visible on this member.
 
         Return False on failure.
         """
         try:
-            self._member.submit(self._member.newest()).result()
+            self._member.submit(self._member.read_barrier()).result()
         except (DqliteError, CancelledError):
             return False  # the regular path reports the error
         return True
 
 
-def _kinds(values: Values) -> set[type]:
+def _value_types(values: ParameterValues) -> set[type]:
     return set(map(type, values.values() if type(values) is dict else values))
 
 
-def _converted(convert: Callable[[Any], Any], sql: str, values: Values) -> Values:
+def _convert_parameters(
+    convert: Callable[[Any], Any], sql: str, values: ParameterValues
+) -> ParameterValues:
     """Return the parameters that ``sql`` uses, each passed through ``convert``."""
     if not isinstance(values, dict):
         return [convert(value) for value in values]
@@ -127,9 +162,11 @@ def _converted(convert: Callable[[Any], Any], sql: str, values: Values) -> Value
     return {name: convert(values[name]) for name in names if name in values}
 
 
-def open_async_session(settings: Settings, member: MemberThread) -> Session:
+def open_async_session(settings: Settings, member: MemberThread) -> DriverSession:
     """Return an asyncio session on an embedded member.
 
     It never runs SQLite on the caller's loop.
     """
-    return Session(settings, Servers(settings, lambda _address: AsyncInsideWire(member)))
+    return DriverSession(
+        settings, FailoverClient(settings, lambda _address: AsyncInProcessTransport(member))
+    )

@@ -14,17 +14,17 @@ from dqlite_py.client import forks
 from dqlite_py.config import ServerConfig
 from dqlite_py.embedded.pending import PendingCall
 from dqlite_py.errors import ServerStopped
-from dqlite_py.replica.directory import Directory
-from dqlite_py.server.server import Host, Server, first_cause, run_until
-from dqlite_py.sql.watchdog import watching
+from dqlite_py.replica.directory import UserDatabases
+from dqlite_py.server.server import HostProgram, Server, first_leaf_exception, run_server
+from dqlite_py.sql.watchdog import run_watchdog
 from dqlite_py.system.event_loop import new_event_loop
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
-DIRECT_READERS: Final = 4  # more would only contend for the GIL
+MAX_DIRECT_READERS: Final = 4  # more would only contend for the GIL
 EXIT_POLL_S: Final = 0.25
-ELSEWHERE: Final = (
+FORKED_MESSAGE: Final = (
     "the member runs in the process that this one was forked from: start members after the fork, "
     "or connect to its client URL with dqlite_py.connect()"
 )
@@ -46,19 +46,19 @@ class MemberThread:
         self._calls: set[PendingCall[Any]] = set()
         self._stop: asyncio.Event | None = None
         self._wants_stop = False
-        self.opened: Future[Server] = Future()
-        self.ready: Future[None] = Future()
+        self.server_future: Future[Server] = Future()
+        self.ready_future: Future[None] = Future()
         self.routes: dict[str, Route] = {}
         # These two attributes and `routes` are set when the server has started.
-        self.directory: Directory
+        self.databases: UserDatabases
         self._barrier: Callable[[], Awaitable[None]]
-        self.is_elsewhere = False
-        forks.watch(self)
+        self.is_in_parent_process = False
+        forks.register_fork_listener(self)
 
     def leave_behind(self) -> None:
         """In a forked child, leave the member and its files to the parent process."""
-        forks.keep(self)
-        self.is_elsewhere = True
+        forks.leak_reference(self)
+        self.is_in_parent_process = True
 
     def start(self) -> None:
         """Start the thread. ``server_future`` and ``ready_future`` report the member's progress."""
@@ -69,14 +69,14 @@ class MemberThread:
 
         In a forked child this does nothing, because the member belongs to the parent.
         """
-        if self.is_elsewhere:
+        if self.is_in_parent_process:
             return True
         with self._lock:
             self._wants_stop = True
             loop, stop = self._loop, self._stop
             if loop is not None and stop is not None:
                 loop.call_soon_threadsafe(stop.set)
-        self._refuse()
+        self._cancel_calls()
         if threading.current_thread() is self._thread:  # called from the failure callback
             return True
         self._thread.join(timeout_s)
@@ -88,7 +88,7 @@ class MemberThread:
         Raises ServerStopped if the member has stopped or is stopping, and in a forked child, where
         the loop does not run.
         """
-        if self.is_elsewhere:
+        if self.is_in_parent_process:
             work.close()
             raise ServerStopped
         with self._lock:
@@ -102,7 +102,7 @@ class MemberThread:
         return call
 
     # --- on the member's thread -------------------------------------------------------------
-    async def newest(self) -> None:
+    async def read_barrier(self) -> None:
         """Wait until this member has applied every write that was acknowledged before the call."""
         await self._barrier()
 
@@ -112,11 +112,13 @@ class MemberThread:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(self._main())
         except BaseException as raised:  # reported to the application below
-            error = first_cause(raised) if isinstance(raised, BaseExceptionGroup) else raised
-        was_open = self.opened.done()
-        for told in (self.opened, self.ready):
-            if not told.done():
-                told.set_exception(error or ServerStopped())
+            error = (
+                first_leaf_exception(raised) if isinstance(raised, BaseExceptionGroup) else raised
+            )
+        was_open = self.server_future.done()
+        for future in (self.server_future, self.ready_future):
+            if not future.done():
+                future.set_exception(error or ServerStopped())
         if was_open and error is not None:
             log.critical("the member has stopped", exc_info=error)
             self._failed(error)
@@ -127,24 +129,26 @@ class MemberThread:
             self._loop, self._stop = asyncio.get_running_loop(), stop
             if self._wants_stop:
                 return
-        host = Host(self._opened, lambda: self.ready.set_result(None), DIRECT_READERS)
+        host = HostProgram(
+            self._on_opened, lambda: self.ready_future.set_result(None), MAX_DIRECT_READERS
+        )
         exiting = asyncio.ensure_future(_stop_at_exit(stop))
         try:
-            with watching(self._config.limits.sql_memory_bytes, owns_process=False):
-                await run_until(stop, self._config, host)
+            with run_watchdog(self._config.limits.sql_memory_bytes, owns_process=False):
+                await run_server(stop, self._config, host)
         finally:
             exiting.cancel()
             with self._lock:
                 self._loop = None
-            self._refuse()
+            self._cancel_calls()
 
-    def _opened(self, server: Server) -> None:
-        self.routes = server.services.owned_sql()
-        self.directory = server.replica.databases
-        self._barrier = server.replica.barrier
-        self.opened.set_result(server)
+    def _on_opened(self, server: Server) -> None:
+        self.routes = server.services.make_embedded_sql_routes()
+        self.databases = server.replica.databases
+        self._barrier = server.replica.read_barrier
+        self.server_future.set_result(server)
 
-    def _refuse(self) -> None:
+    def _cancel_calls(self) -> None:
         """Cancel all calls in flight, which wakes the threads that wait for them."""
         with self._lock:
             calls = list(self._calls)

@@ -12,59 +12,59 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from dqlite_py.api.routes import Call, Route, each
-from dqlite_py.api.status import status_of
-from dqlite_py.auth.state import OWNER
+from dqlite_py.api.routes import CallContext, Route, as_message_list
+from dqlite_py.api.status import grpc_status_of
+from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
 from dqlite_py.client.wire import (
-    READS,
+    READ_METHODS,
     CallFailed,
-    Interrupted,
-    Metadata,
-    Method,
-    Stream,
-    raise_if_callers,
+    CallInterrupted,
+    CallMetadata,
+    CallStream,
+    RpcMethod,
+    raise_if_caller_timeout,
 )
 from dqlite_py.embedded.pending import PendingCall
-from dqlite_py.embedded.thread import ELSEWHERE, MemberThread
+from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
 from dqlite_py.errors import ServerStopped
 
 T = TypeVar("T")
-CALL: Final = Call(caller=OWNER)
-AHEAD: Final = 2
-BEHIND: Final = 16  # the driver sends at most two at a time
+OWNER_CALL: Final = CallContext(caller=EMBEDDING_PROGRAM_CALLER)
+MAX_QUEUED_RESPONSES: Final = 2
+MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
 
 
-class InsideStream:
+class InProcessStream:
     """A streaming call to the member in this process. It is cancelled when garbage collected.
 
     As with gRPC, an interrupted ``send`` or ``receive`` also cancels the call. The message may
     already have been transferred, so later responses would be matched with the wrong requests.
     """
 
-    handling: PendingCall[None] | None = None
+    handler_call: PendingCall[None] | None = None
 
     def __init__(self, wait: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
         self._wait = wait
-        self._requests: asyncio.Queue[Message] = asyncio.Queue(BEHIND)
-        self._responses: asyncio.Queue[Any] = asyncio.Queue(AHEAD)
-        self._over = self._given_up = False
+        self._requests: asyncio.Queue[Message] = asyncio.Queue(MAX_QUEUED_REQUESTS)
+        self._responses: asyncio.Queue[Any] = asyncio.Queue(MAX_QUEUED_RESPONSES)
+        self._has_ended = self._is_cancelled = False
 
     async def send(self, message: Message) -> None:
         """Queue one more request for the handler."""
-        await self._whole(self._requests.put(message))
+        await self._await_or_cancel(self._requests.put(message))
 
     async def receive(self) -> Any:
         """Return the next response, or None after the last one. Raises CallFailed."""
-        if self._over and not self._given_up:
+        if self._has_ended and not self._is_cancelled:
             return None
-        response = await self._whole(self._responses.get())
-        self._over = response is None or isinstance(response, CallFailed)
+        response = await self._await_or_cancel(self._responses.get())
+        self._has_ended = response is None or isinstance(response, CallFailed)
         if isinstance(response, CallFailed):
             raise response
         return response
 
-    async def _whole(self, work: Coroutine[Any, Any, Any]) -> Any:
-        if self._given_up:
+    async def _await_or_cancel(self, work: Coroutine[Any, Any, Any]) -> Any:
+        if self._is_cancelled:
             work.close()
             raise CallFailed("CANCELLED", "the call was given up")
         try:
@@ -75,9 +75,9 @@ class InsideStream:
 
     def cancel(self) -> None:
         """Cancel the call and its handler."""
-        self._given_up = True
-        if self.handling is not None:
-            self.handling.cancel()
+        self._is_cancelled = True
+        if self.handler_call is not None:
+            self.handler_call.cancel()
 
     def __del__(self) -> None:
         self.cancel()
@@ -87,35 +87,35 @@ class InsideStream:
 
         ``request`` is the call's only request, or None if the client streams its requests.
         """
-        return _serve(route, request or _each_of(self._requests), self._responses)
+        return _serve(route, request or _iterate(self._requests), self._responses)
 
 
-async def _each_of(requests: asyncio.Queue[Message]) -> AsyncIterator[Message]:
+async def _iterate(requests: asyncio.Queue[Message]) -> AsyncIterator[Message]:
     while True:
         yield await requests.get()
 
 
 async def _serve(route: Route, requests: Any, responses: asyncio.Queue[Any]) -> None:
     async def send(sent: Any) -> None:
-        for one in each(sent):
-            await responses.put(one)
+        for message in as_message_list(sent):
+            await responses.put(message)
 
     end: CallFailed | None = None
     try:
-        await route.handler(requests, send, CALL)
+        await route.handler(requests, send, OWNER_CALL)
     except Exception as error:  # reported to the caller as CallFailed
         end = _failure(error)
     await responses.put(end)
 
 
 def _failure(error: Exception) -> CallFailed:
-    code, text = status_of(error)
+    code, text = grpc_status_of(error)
     failure = CallFailed(code.name, text)
     failure.__cause__ = error
     return failure
 
 
-class InsideWire:
+class InProcessTransport:
     """A blocking transport that calls the request handlers of an embedded member."""
 
     def __init__(self, member: MemberThread) -> None:
@@ -123,8 +123,8 @@ class InsideWire:
         self._reading: PendingCall[Any] | None = None  # the latest wait of a query
         self._interrupted: PendingCall[Any] | None = None
 
-    async def ask(
-        self, method: Method, request: Message, metadata: Metadata, timeout_s: float | None
+    async def call_unary(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None
     ) -> Any:
         """Run a unary call, and block until its response is available."""
         del metadata  # in-process calls need no authentication
@@ -132,18 +132,20 @@ class InsideWire:
 
         async def answered() -> Any:
             try:
-                return await handler(request, CALL)
+                return await handler(request, OWNER_CALL)
             except Exception as error:
                 raise _failure(error) from error
 
-        return await self._wait(answered(), timeout_s, reads=method in READS)
+        return await self._wait(answered(), timeout_s, reads=method in READ_METHODS)
 
-    async def again(self, method: Method, request: bytes, metadata: Metadata) -> bytes | None:
+    async def repeat_unary(
+        self, method: RpcMethod, request: bytes, metadata: CallMetadata
+    ) -> bytes | None:
         """Return None, so that the caller uses ``call_unary``. This transport has no fast path."""
 
-    async def converse(
-        self, method: Method, requests: Sequence[Message], metadata: Metadata
-    ) -> Stream:
+    async def open_bidi_stream(
+        self, method: RpcMethod, requests: Sequence[Message], metadata: CallMetadata
+    ) -> CallStream:
         """Open a bidirectional stream and send its first requests."""
         del metadata
         stream = self._begin(method, None)
@@ -151,7 +153,9 @@ class InsideWire:
             await stream.send(request)
         return stream
 
-    async def listen(self, method: Method, request: Message, metadata: Metadata) -> Stream:
+    async def open_server_stream(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata
+    ) -> CallStream:
         """Open a call with one request and a stream of responses."""
         del metadata
         return self._begin(method, request)
@@ -162,16 +166,16 @@ class InsideWire:
         if self._interrupted is not None:
             self._interrupted.cancel()
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Block the calling thread for ``seconds``."""
         time.sleep(seconds)  # noqa: ASYNC251 - the caller's thread has no event loop of ours
 
     async def close(self) -> None:
         """Do nothing, because this transport has no connection to close."""
 
-    def _begin(self, method: Method, request: Message | None) -> InsideStream:
-        stream = InsideStream(partial(self._wait, reads=method in READS))
-        stream.handling = self._submit(stream.serve(self._member.routes[method.path], request))
+    def _begin(self, method: RpcMethod, request: Message | None) -> InProcessStream:
+        stream = InProcessStream(partial(self._wait, reads=method in READ_METHODS))
+        stream.handler_call = self._submit(stream.serve(self._member.routes[method.path], request))
         return stream
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> PendingCall[T]:
@@ -179,7 +183,7 @@ class InsideWire:
             return self._member.submit(work)
         except ServerStopped:
             # There is no other server, so use a code that is not retried.
-            why = ELSEWHERE if self._member.is_elsewhere else "the member has stopped"
+            why = FORKED_MESSAGE if self._member.is_in_parent_process else "the member has stopped"
             raise CallFailed("FAILED_PRECONDITION", why) from None
 
     async def _wait(
@@ -196,7 +200,7 @@ class InsideWire:
             return await self._result(future, timeout_s)
         except CancelledError:
             if self._interrupted is future:
-                raise Interrupted from None
+                raise CallInterrupted from None
             raise CallFailed("CANCELLED", "the member was stopped") from None
         except TimeoutError:
             raise CallFailed("DEADLINE_EXCEEDED", "no answer in time") from None
@@ -208,14 +212,14 @@ class InsideWire:
         try:
             return future.result(timeout_s)
         except TimeoutError as error:
-            raise_if_callers(error, started_s, timeout_s)
+            raise_if_caller_timeout(error, started_s, timeout_s)
             raise
 
 
-class AsyncInsideWire(InsideWire):
+class AsyncInProcessTransport(InProcessTransport):
     """An in-process transport for asyncio, which does not block the application's event loop."""
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Suspend the calling task for ``seconds``."""
         await asyncio.sleep(seconds)
 

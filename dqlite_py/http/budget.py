@@ -5,38 +5,38 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
 
-FREE_UNREAD_BYTES: Final = 16 << 10  # the size limit of an HTTP/1.1 header
+UNCHARGED_UNREAD_BYTES: Final = 16 << 10  # the size limit of an HTTP/1.1 header
 
 
-class Holder(Protocol):
+class BudgetHolder(Protocol):
     """An incomplete request that has reserved bytes of a ``RequestMemoryBudget``."""
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         """Fail the request, and release all of its reserved bytes before returning."""
 
 
-class Budget:
+class RequestMemoryBudget:
     """Limits the total memory of incomplete requests across all connections.
 
     When the budget is used up, the oldest incomplete request is evicted, so a client that never
     finishes its requests cannot block other clients. Tenants' requests are evicted first.
     """
 
-    __slots__ = ("_holders", "_left_bytes", "_of_tenants")
+    __slots__ = ("_available_bytes", "_holders", "_tenant_holders")
 
     def __init__(self, size_bytes: int) -> None:
-        self._left_bytes = size_bytes
-        self._holders: dict[Holder, None] = {}  # oldest first
-        self._of_tenants: dict[Holder, None] = {}
+        self._available_bytes = size_bytes
+        self._holders: dict[BudgetHolder, None] = {}  # oldest first
+        self._tenant_holders: dict[BudgetHolder, None] = {}
 
     @property
-    def left_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """The number of bytes that can be reserved without evicting a request."""
-        return self._left_bytes
+        return self._available_bytes
 
-    def take(self, size_bytes: int, holder: Holder) -> bool:
+    def reserve(self, size_bytes: int, holder: BudgetHolder) -> bool:
         """Reserve bytes for ``holder``, evicting older requests if needed.
 
         A negative size releases bytes.
@@ -44,25 +44,27 @@ class Budget:
         Returns False if ``holder`` itself is next to be evicted. Nothing is reserved then, and the
         caller must still release what ``holder`` reserved earlier.
         """
-        while size_bytes > self._left_bytes:
-            has_other_tenants = len(self._of_tenants) > (holder in self._of_tenants)
-            oldest = next(iter(self._of_tenants if has_other_tenants else self._holders), holder)
+        while size_bytes > self._available_bytes:
+            has_other_tenants = len(self._tenant_holders) > (holder in self._tenant_holders)
+            oldest = next(
+                iter(self._tenant_holders if has_other_tenants else self._holders), holder
+            )
             if oldest is holder:
                 return False
-            oldest.give_way()
-            self.forget(oldest)
-        self._left_bytes -= size_bytes
+            oldest.evict()
+            self.remove_holder(oldest)
+        self._available_bytes -= size_bytes
         if size_bytes > 0 and holder not in self._holders:
             self._holders[holder] = None
-            client = ASKER.get()
-            if isinstance(client, Client) and client.tenant is not None:
-                self._of_tenants[holder] = None
+            client = CURRENT_CLIENT.get()
+            if isinstance(client, ClientState) and client.tenant is not None:
+                self._tenant_holders[holder] = None
         return True
 
-    def forget(self, holder: Holder) -> None:
+    def remove_holder(self, holder: BudgetHolder) -> None:
         """Stop tracking ``holder``, which has released all of its bytes."""
         self._holders.pop(holder, None)
-        self._of_tenants.pop(holder, None)
+        self._tenant_holders.pop(holder, None)
 
 
 class UnreadInput:
@@ -72,34 +74,34 @@ class UnreadInput:
     ``abort`` must end the request or connection that holds the input.
     """
 
-    __slots__ = ("_budget", "_charged_bytes", "_give_up")
+    __slots__ = ("_abort", "_budget", "_charged_bytes")
 
-    def __init__(self, budget: Budget | None, give_up: Callable[[], None]) -> None:
+    def __init__(self, budget: RequestMemoryBudget | None, abort: Callable[[], None]) -> None:
         self._budget = budget
-        self._give_up: Callable[[], None] | None = give_up
+        self._abort: Callable[[], None] | None = abort
         self._charged_bytes = 0
 
-    def set(self, size_bytes: int) -> None:
+    def set_size(self, size_bytes: int) -> None:
         """Update the charge to match the number of bytes that are unread now."""
-        if size_bytes <= FREE_UNREAD_BYTES:
+        if size_bytes <= UNCHARGED_UNREAD_BYTES:
             size_bytes = 0
         if self._budget is None or size_bytes == self._charged_bytes:
             return
-        if not self._budget.take(size_bytes - self._charged_bytes, self):
-            self.give_way()
+        if not self._budget.reserve(size_bytes - self._charged_bytes, self):
+            self.evict()
             return
         self._charged_bytes = size_bytes
         if not size_bytes:
-            self._budget.forget(self)
+            self._budget.remove_holder(self)
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         """Release the reserved bytes and abort the request or connection that holds them."""
-        give_up = self._give_up
+        abort = self._abort
         self.close()
-        if give_up is not None:
-            give_up()
+        if abort is not None:
+            abort()
 
     def close(self) -> None:
         """Release the reserved bytes, and charge nothing from now on."""
-        self.set(0)
-        self._budget = self._give_up = None
+        self.set_size(0)
+        self._budget = self._abort = None

@@ -19,38 +19,40 @@ from typing import TYPE_CHECKING, Any, cast
 
 from dqlite_py.http.acceptor import Acceptor
 from dqlite_py.http.connections import (
+    CloseReason,
     ConnectionLimits,
-    Connections,
-    Ending,
+    ConnectionRegistry,
     ServedConnection,
-    address_of,
-    common_name,
+    certificate_common_name,
+    client_address,
     register_with_tls,
 )
 from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.h2 import frames
-from dqlite_py.http.h2_protocol import H2Protocol, H2Setting
+from dqlite_py.http.h2_protocol import H2Config, H2Protocol
 from dqlite_py.http.owner import TaskOwner
-from dqlite_py.http.web import within_budget
+from dqlite_py.http.web import with_memory_budget
 from dqlite_py.records import dataclass
 
 if TYPE_CHECKING:
     from dqlite_py.http.h1 import Http1Protocol
 
-BACKLOG = 1024
-TICK_S = 1.0
-CANCEL_S = 1.0  # for cancelled handlers to finish at shutdown
-LAST_BYTES_S = 0.2  # for clients to read pending output at shutdown
-KEEPALIVE_S = 30  # interval of TCP keepalive probes, as in etcd
-FIRST_BYTES_S = 10.0  # for the TLS handshake, and again for the first bytes after it
+LISTEN_BACKLOG = 1024
+TIMEOUT_CHECK_INTERVAL_S = 1.0
+CANCEL_TIMEOUT_S = 1.0  # for cancelled handlers to finish at shutdown
+FINAL_FLUSH_TIMEOUT_S = 0.2  # for clients to read pending output at shutdown
+TCP_KEEPALIVE_S = 30  # interval of TCP keepalive probes, as in etcd
+FIRST_BYTES_TIMEOUT_S = 10.0  # for the TLS handshake, and again for the first bytes after it
 # Added to the event loop's own handshake timeout, which fires silently, so that ours fires first.
-SPARE_S = 5.0
-TOLD_APART_BYTES = 4  # "PRI " does not start any HTTP/1.1 request
-LINE_BYTES = 4096  # a longer first line is passed to the HTTP/1.1 server, which rejects it
+HANDSHAKE_TIMEOUT_MARGIN_S = 5.0
+PROTOCOL_DETECTION_BYTES = 4  # "PRI " does not start any HTTP/1.1 request
+MAX_REQUEST_LINE_BYTES = (
+    4096  # a longer first line is passed to the HTTP/1.1 server, which rejects it
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Bind:
+class ListenerConfig:
     """One address to listen on: a host and port, or the ``path`` of a Unix socket.
 
     With ``tls``, connections are encrypted. If ``sockets`` is given, they are already bound to all
@@ -65,35 +67,35 @@ class Bind:
 
 
 @dataclass(frozen=True, slots=True)
-class PortSetting:
+class ClientPortConfig:
     """The handlers and limits of a client port.
 
     ``count_event`` receives a short reason, used as a metric label, whenever the server closes a
     connection or drops a request.
     """
 
-    h2: H2Setting
-    count: Callable[[str], None]
-    h1: Http1Limits = field(default_factory=Http1Limits)
-    connections: ConnectionLimits = field(default_factory=ConnectionLimits)
+    h2_config: H2Config
+    count_event: Callable[[str], None]
+    h1_limits: Http1Limits = field(default_factory=Http1Limits)
+    connection_limits: ConnectionLimits = field(default_factory=ConnectionLimits)
 
 
 class ClientPort:
     """The server for client traffic: accepts connections and serves them until it is stopped."""
 
-    def __init__(self, setting: PortSetting) -> None:
-        self.h2 = setting.h2
-        self.h1 = setting.h1
-        self.count = setting.count
-        self.connections = Connections(setting.connections, setting.count)
-        self.owner = TaskOwner(lambda error: setting.h2.web_failed("a task", error))
+    def __init__(self, config: ClientPortConfig) -> None:
+        self.h2_config = config.h2_config
+        self.h1_limits = config.h1_limits
+        self.count_event = config.count_event
+        self.connections = ConnectionRegistry(config.connection_limits, config.count_event)
+        self.owner = TaskOwner(lambda error: config.h2_config.on_web_error("a task", error))
         self.loop = asyncio.get_running_loop()
         self._servers: list[asyncio.Server | Acceptor] = []
-        self._sockets: dict[str, int] = {}  # by path
-        self._ticking: asyncio.Task[Any] | None = None
-        self.leaving = False
+        self._unix_socket_inodes: dict[str, int] = {}  # by path
+        self._timeout_task: asyncio.Task[Any] | None = None
+        self.is_stopping = False
 
-    async def start(self, binds: Sequence[Bind]) -> list[int]:
+    async def start(self, binds: Sequence[ListenerConfig]) -> list[int]:
         """Listen on every address and return the bound ports, which the kernel chooses for port 0.
 
         Raises OSError if an address cannot be bound; its ``filename`` names that address. No
@@ -109,7 +111,7 @@ class ClientPort:
                 raise
             self._servers += servers
             ports.append(0 if bind.path else int(servers[0].sockets[0].getsockname()[1]))
-        self._ticking = self.owner.create_task(self._tick())
+        self._timeout_task = self.owner.create_task(self._check_timeouts())
         return ports
 
     async def stop(self, grace_s: float) -> None:
@@ -120,67 +122,78 @@ class ClientPort:
         FINAL_FLUSH_TIMEOUT_S after the grace period. Unix socket files are removed, as Go's net
         package and etcd do.
         """
-        self.leaving = True
+        self.is_stopping = True
         for server in self._servers:
             server.close()
         self._servers.clear()
-        for path, inode in self._sockets.items():
+        for path, inode in self._unix_socket_inodes.items():
             _unlink(path, inode)
-        self._sockets.clear()
-        if self._ticking is not None:
-            self._ticking.cancel()
-        for connection in self.connections.all():
-            connection.leave()
-        await _within(grace_s, self._finished())
-        await _within(CANCEL_S, self.owner.close())
-        for connection in self.connections.all():
-            connection.abort(Ending.LEAVING)
-        if not await _within(LAST_BYTES_S, self.connections.emptied()):
-            for connection in self.connections.all():
-                connection.abort(Ending.LEAVING)  # the client does not read its pending output
-            await _within(LAST_BYTES_S, self.connections.emptied())
+        self._unix_socket_inodes.clear()
+        if self._timeout_task is not None:
+            self._timeout_task.cancel()
+        for connection in self.connections.open_connections():
+            connection.close_gracefully()
+        await _wait_with_timeout(grace_s, self._wait_until_drained())
+        await _wait_with_timeout(CANCEL_TIMEOUT_S, self.owner.close())
+        for connection in self.connections.open_connections():
+            connection.abort(CloseReason.LEAVING)
+        if not await _wait_with_timeout(FINAL_FLUSH_TIMEOUT_S, self.connections.wait_until_empty()):
+            for connection in self.connections.open_connections():
+                connection.abort(CloseReason.LEAVING)  # the client does not read its pending output
+            await _wait_with_timeout(FINAL_FLUSH_TIMEOUT_S, self.connections.wait_until_empty())
 
-    async def _finished(self) -> None:
+    async def _wait_until_drained(self) -> None:
         """Wait until all handlers have finished and all responses have been sent.
 
         A draining connection closes only after its last response, which flow control can delay
         beyond the end of the handler's task.
         """
-        await self.owner.ended()
-        await self.connections.emptied()
+        await self.owner.wait_until_idle()
+        await self.connections.wait_until_empty()
 
-    async def _listen(self, bind: Bind) -> list[asyncio.Server | Acceptor]:
+    async def _listen(self, bind: ListenerConfig) -> list[asyncio.Server | Acceptor]:
         """Accept plain TCP even for TLS, so that limits apply before a handshake costs CPU."""
 
-        def arriving() -> Arriving | Handshake:
-            return Arriving(self) if bind.tls is None else Handshake(self, bind.tls)
+        def make_protocol() -> ProtocolDetector | TlsHandshakeProtocol:
+            return (
+                ProtocolDetector(self) if bind.tls is None else TlsHandshakeProtocol(self, bind.tls)
+            )
 
         if bind.path is not None:
-            server = await self.loop.create_unix_server(arriving, bind.path, backlog=BACKLOG)
-            self._sockets[bind.path] = os.stat(bind.path).st_ino
+            server = await self.loop.create_unix_server(
+                make_protocol, bind.path, backlog=LISTEN_BACKLOG
+            )
+            self._unix_socket_inodes[bind.path] = os.stat(bind.path).st_ino
             return [server]
         servers: list[asyncio.Server | Acceptor]
         if bind.sockets:
-            for one in bind.sockets:
-                one.listen(BACKLOG)
-            servers = [Acceptor(one, arriving, self.owner, self.count) for one in bind.sockets]
+            for listener in bind.sockets:
+                listener.listen(LISTEN_BACKLOG)
+            servers = [
+                Acceptor(listener, make_protocol, self.owner, self.count_event)
+                for listener in bind.sockets
+            ]
         else:
             servers = [
-                await self.loop.create_server(arriving, bind.host, bind.port, backlog=BACKLOG)
+                await self.loop.create_server(
+                    make_protocol, bind.host, bind.port, backlog=LISTEN_BACKLOG
+                )
             ]
         for listening in servers:
-            keep_alive(listening)
+            enable_tcp_keepalive(listening)
         return servers
 
-    async def _tick(self) -> None:
+    async def _check_timeouts(self) -> None:
         while True:
-            await asyncio.sleep(TICK_S - self.loop.time() % TICK_S)
+            await asyncio.sleep(
+                TIMEOUT_CHECK_INTERVAL_S - self.loop.time() % TIMEOUT_CHECK_INTERVAL_S
+            )
             now_s = self.loop.time()
-            for connection in self.connections.all():
-                connection.tick(now_s)
+            for connection in self.connections.open_connections():
+                connection.check_timeouts(now_s)
 
 
-async def _within(limit_s: float, work: Coroutine[Any, Any, None]) -> bool:
+async def _wait_with_timeout(limit_s: float, work: Coroutine[Any, Any, None]) -> bool:
     """Wait up to ``limit_s`` for ``work``; return whether it finished."""
     try:
         async with asyncio.timeout(limit_s):
@@ -197,30 +210,30 @@ def _unlink(path: str, inode: int) -> None:
             os.unlink(path)
 
 
-def keep_alive(server: asyncio.Server | Acceptor) -> None:
+def enable_tcp_keepalive(server: asyncio.Server | Acceptor) -> None:
     """Enable TCP keepalive on listening sockets, to close the connections of vanished clients.
 
     HTTP/1.1 has no pings, so a client that vanishes during a quiet watch would otherwise keep its
     connection forever. On Linux, accepted sockets inherit the options. Unix sockets do not need
     them.
     """
-    for one in server.sockets:
-        if one.family in (socket.AF_INET, socket.AF_INET6):
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
-            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
+    for listener in server.sockets:
+        if listener.family in (socket.AF_INET, socket.AF_INET6):
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, TCP_KEEPALIVE_S)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, TCP_KEEPALIVE_S)
 
 
-class Speech(Enum):
+class DetectedProtocol(Enum):
     """The HTTP version that the first bytes of a connection indicate."""
 
-    UNCLEAR = 0
+    UNDECIDED = 0
     HTTP_1 = 1
     HTTP_2 = 2
-    NONE = 3  # no error response is possible
+    NOT_HTTP = 3  # no error response is possible
 
 
-def told_apart(first: bytes) -> Speech:
+def detect_protocol(first: bytes) -> DetectedProtocol:
     """Return the HTTP version that the first bytes of a connection indicate.
 
     Bytes that start like the HTTP/2 preface count as HTTP/2, even if the rest is invalid. A first
@@ -229,27 +242,35 @@ def told_apart(first: bytes) -> Speech:
     """
     known = first[: len(frames.PREFACE)]
     if frames.PREFACE.startswith(known):
-        return Speech.HTTP_2 if len(known) >= TOLD_APART_BYTES else Speech.UNCLEAR
-    if known.startswith(frames.PREFACE[:TOLD_APART_BYTES]):
-        return Speech.HTTP_2
-    line, end, _ = first.lstrip(b"\r\n")[:LINE_BYTES].partition(b"\n")
+        return (
+            DetectedProtocol.HTTP_2
+            if len(known) >= PROTOCOL_DETECTION_BYTES
+            else DetectedProtocol.UNDECIDED
+        )
+    if known.startswith(frames.PREFACE[:PROTOCOL_DETECTION_BYTES]):
+        return DetectedProtocol.HTTP_2
+    line, end, _ = first.lstrip(b"\r\n")[:MAX_REQUEST_LINE_BYTES].partition(b"\n")
     if line and not 0x21 <= line[0] <= 0x7E:
-        return Speech.NONE
+        return DetectedProtocol.NOT_HTTP
     if end:
-        return Speech.HTTP_1 if b" HTTP/" in line else Speech.NONE
-    return Speech.HTTP_1 if len(first) >= LINE_BYTES else Speech.UNCLEAR
+        return DetectedProtocol.HTTP_1 if b" HTTP/" in line else DetectedProtocol.NOT_HTTP
+    return (
+        DetectedProtocol.HTTP_1
+        if len(first) >= MAX_REQUEST_LINE_BYTES
+        else DetectedProtocol.UNDECIDED
+    )
 
 
-def _agreed(transport: asyncio.Transport) -> Speech | None:
+def _alpn_protocol(transport: asyncio.Transport) -> DetectedProtocol | None:
     """Return the protocol negotiated by ALPN, if any. It takes precedence over the first bytes."""
     tls = transport.get_extra_info("ssl_object")
     agreed = tls.selected_alpn_protocol() if tls is not None else None
     if agreed is None:
         return None
-    return Speech.HTTP_2 if agreed == "h2" else Speech.HTTP_1
+    return DetectedProtocol.HTTP_2 if agreed == "h2" else DetectedProtocol.HTTP_1
 
 
-class Handshake(asyncio.Protocol):
+class TlsHandshakeProtocol(asyncio.Protocol):
     """An accepted connection during its TLS handshake. It already counts against the limits.
 
     uvloop starts reading as soon as ``connection_made`` returns, even if reading was paused, so
@@ -257,7 +278,7 @@ class Handshake(asyncio.Protocol):
     transport and attaches it to a new one.
     """
 
-    asked = False
+    has_made_request = False
 
     def __init__(self, port: ClientPort, tls: ssl.SSLContext) -> None:
         self._port = port
@@ -269,57 +290,57 @@ class Handshake(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the TLS handshake, or close the connection if a connection limit is reached."""
         plain = cast(asyncio.Transport, transport)
-        if _admitted(self._port, self, plain):
+        if _admit(self._port, self, plain):
             descriptor = plain.get_extra_info("socket").fileno()
             self._accepted = socket.socket(fileno=os.dup(descriptor))
             plain.abort()
-            self._task = self._port.owner.create_task(self._secure(self._accepted))
-            self._task.add_done_callback(self._over)
+            self._task = self._port.owner.create_task(self._start_tls(self._accepted))
+            self._task.add_done_callback(self._on_task_done)
 
-    def leave(self) -> None:
+    def close_gracefully(self) -> None:
         """Cancel the handshake; no request can be in progress yet."""
         if self._task is not None:
             self._task.cancel()
 
-    def abort(self, ending: Ending) -> None:
+    def abort(self, reason: CloseReason) -> None:
         """Count the close reason and cancel the handshake."""
-        self._port.connections.ended(ending)
-        self.leave()
+        self._port.connections.count_close(reason)
+        self.close_gracefully()
 
-    def tick(self, now_s: float) -> None:
+    def check_timeouts(self, now_s: float) -> None:
         """Close the connection if its handshake has taken too long."""
-        if now_s - self.idle_since_s > FIRST_BYTES_S:
-            self.abort(Ending.SLOW_WRITER)
+        if now_s - self.idle_since_s > FIRST_BYTES_TIMEOUT_S:
+            self.abort(CloseReason.SLOW_WRITER)
 
-    async def _secure(self, accepted: socket.socket) -> None:
+    async def _start_tls(self, accepted: socket.socket) -> None:
         with suppress(OSError):  # the TLS context logs why a handshake failed
             await self._port.loop.connect_accepted_socket(
-                lambda: Arriving(self._port, self),
+                lambda: ProtocolDetector(self._port, self),
                 accepted,
                 ssl=self._tls,
-                ssl_handshake_timeout=FIRST_BYTES_S + SPARE_S,
+                ssl_handshake_timeout=FIRST_BYTES_TIMEOUT_S + HANDSHAKE_TIMEOUT_MARGIN_S,
             )
             self._accepted = None
 
-    def _over(self, _task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, _task: asyncio.Task[None]) -> None:
         """Close and unregister the socket if the handshake failed or never started."""
         if self._accepted is not None:
             self._accepted.close()
             self._port.connections.remove(self)
 
 
-class Arriving(asyncio.Protocol):
+class ProtocolDetector(asyncio.Protocol):
     """Reads the first bytes of a connection and hands it to the HTTP/1.1 or HTTP/2 server.
 
     ``handshake`` is the completed TLS handshake whose connection slot this protocol takes over.
     """
 
-    asked = False
+    has_made_request = False
 
-    def __init__(self, port: ClientPort, handshake: Handshake | None = None) -> None:
+    def __init__(self, port: ClientPort, handshake: TlsHandshakeProtocol | None = None) -> None:
         self._port = port
         self._handshake = handshake
-        self._first = b""
+        self._first_bytes = b""
         self.idle_since_s = port.loop.time()
         self._transport: asyncio.Transport | None = None
 
@@ -328,21 +349,21 @@ class Arriving(asyncio.Protocol):
         # uvloop's transports implement the interface without inheriting from it.
         self._transport = cast(asyncio.Transport, transport)
         if self._handshake is None:
-            _admitted(self._port, self, self._transport)
+            _admit(self._port, self, self._transport)
         else:
             self._port.connections.replace(self._handshake, self)
 
     def data_received(self, data: bytes) -> None:
         """Buffer the first bytes, and hand the connection over once they identify the protocol."""
-        self._first += data
+        self._first_bytes += data
         transport = self._transport
         assert transport is not None
-        speech = _agreed(transport) or told_apart(self._first)
-        if speech is Speech.NONE:
-            self._port.count("not_http")
+        detected = _alpn_protocol(transport) or detect_protocol(self._first_bytes)
+        if detected is DetectedProtocol.NOT_HTTP:
+            self._port.count_event("not_http")
             transport.close()
-        elif speech is not Speech.UNCLEAR:
-            self._hand_over(transport, speaks_h2=speech is Speech.HTTP_2)
+        elif detected is not DetectedProtocol.UNDECIDED:
+            self._hand_over(transport, speaks_h2=detected is DetectedProtocol.HTTP_2)
 
     def eof_received(self) -> bool:
         """Close the connection: the client ended it before its protocol was known."""
@@ -352,112 +373,114 @@ class Arriving(asyncio.Protocol):
         """Unregister the connection."""
         self._port.connections.remove(self)
 
-    def leave(self) -> None:
+    def close_gracefully(self) -> None:
         """Close the connection; no request can be in progress yet."""
         if self._transport is not None:
             self._transport.close()
 
-    def abort(self, ending: Ending) -> None:
+    def abort(self, reason: CloseReason) -> None:
         """Count the close reason and close the connection immediately."""
-        self._port.connections.ended(ending)
+        self._port.connections.count_close(reason)
         if self._transport is not None:
             self._transport.abort()
 
-    def tick(self, now_s: float) -> None:
+    def check_timeouts(self, now_s: float) -> None:
         """Close the connection if the client has not identified its protocol in time."""
-        if now_s - self.idle_since_s > FIRST_BYTES_S:
-            self.abort(Ending.SLOW_WRITER)
+        if now_s - self.idle_since_s > FIRST_BYTES_TIMEOUT_S:
+            self.abort(CloseReason.SLOW_WRITER)
 
     def _hand_over(self, transport: asyncio.Transport, *, speaks_h2: bool) -> None:
-        served: H2Protocol | _Http1
+        served: H2Protocol | _Http1Adapter
         if speaks_h2:
-            served = self._h2(transport)
+            served = self._make_h2_protocol(transport)
             protocol: asyncio.Protocol = served
         else:
-            served = _Http1(self._port, transport.get_extra_info("sslcontext") is not None)
+            served = _Http1Adapter(self._port, transport.get_extra_info("sslcontext") is not None)
             protocol = served.protocol
         self._port.connections.replace(self, served)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         if speaks_h2:
             register_with_tls(protocol, transport)
-        first, self._first = self._first, b""
+        first, self._first_bytes = self._first_bytes, b""
         protocol.data_received(first)
 
-    def _h2(self, transport: asyncio.Transport) -> H2Protocol:
+    def _make_h2_protocol(self, transport: asyncio.Transport) -> H2Protocol:
         port = self._port
         return H2Protocol(
-            port.h2,
+            port.h2_config,
             port.connections,
             port.owner,
             secure=transport.get_extra_info("sslcontext") is not None,
-            certificate_name=common_name(transport.get_extra_info("peercert")),
-            address=address_of(transport),
+            certificate_name=certificate_common_name(transport.get_extra_info("peercert")),
+            address=client_address(transport),
         )
 
 
-class _Http1:
+class _Http1Adapter:
     """Adapts an ``Http1Protocol`` to ``ServedConnection``, and observes it for the port."""
 
     def __init__(self, port: ClientPort, secure: bool) -> None:
         from dqlite_py.http.h1 import Http1Protocol  # most servers never see HTTP/1.1
 
         self._port = port
-        self._ending = False
-        setting = port.h2
-        web = within_budget(setting.web, setting.grpc.budget)
-        self.protocol = Http1Protocol(web, port.h1, port.owner, setting.web_failed, secure, self)
-        self.protocol.turns = port.connections.tenant_turns
-        self.protocol.budget = setting.grpc.budget
-        self.protocol.tenant_paths = setting.tenant_paths
-        asker = self.protocol.asker
-        asker.on_tenant = partial(port.connections.assign, self, asker)
+        self._is_closing = False
+        config = port.h2_config
+        web = with_memory_budget(config.web_handler, config.grpc.budget)
+        self.protocol = Http1Protocol(
+            web, port.h1_limits, port.owner, config.on_web_error, secure, self
+        )
+        self.protocol.tenant_share = port.connections.tenant_share
+        self.protocol.budget = config.grpc.budget
+        self.protocol.tenant_paths = config.tenant_paths
+        client = self.protocol.client
+        client.on_tenant = partial(port.connections.assign_tenant, self, client)
 
     @property
-    def asked(self) -> bool:
+    def has_made_request(self) -> bool:
         """Whether the client has made a request."""
-        return self.protocol.asked
+        return self.protocol.has_made_request
 
     @property
     def idle_since_s(self) -> float | None:
         """The loop time since which the connection has been idle; None during a request."""
         return self.protocol.idle_since_s
 
-    def answered(self, status: int) -> None:
+    def on_response(self, status: int) -> None:
         """Do nothing: the web handler counts its own responses."""
 
-    def cut(self, reason: str) -> None:
+    def on_client_dropped(self, reason: str) -> None:
         """Count a client that the server disconnected."""
-        self._port.count(reason.replace(" ", "_"))
+        self._port.count_event(reason.replace(" ", "_"))
 
-    def closed(self, protocol: Http1Protocol) -> None:
+    def on_closed(self, protocol: Http1Protocol) -> None:
         """Unregister the connection."""
         self._port.connections.remove(self)
 
-    def leave(self) -> None:
+    def close_gracefully(self) -> None:
         """Finish the current response, then close the connection."""
         self.protocol.drain()
 
-    def abort(self, ending: Ending) -> None:
+    def abort(self, reason: CloseReason) -> None:
         """Close the connection now. A second call also discards output that is still buffered."""
-        self._port.connections.ended(ending)
-        if self._ending:
-            self.protocol.break_off()
+        self._port.connections.count_close(reason)
+        if self._is_closing:
+            self.protocol.abort()
         else:
             self.protocol.close()
-        self._ending = True
+        self._is_closing = True
 
-    def tick(self, now_s: float) -> None:
+    def check_timeouts(self, now_s: float) -> None:
         """Do nothing: ``Http1Protocol`` has its own timers."""
 
 
-def _admitted(port: ClientPort, connection: ServedConnection, transport: asyncio.Transport) -> bool:
+def _admit(port: ClientPort, connection: ServedConnection, transport: asyncio.Transport) -> bool:
     """Register a new connection and return True, or close it and return False."""
-    if port.leaving:
+    if port.is_stopping:
         transport.abort()
         return False
-    refused = port.connections.admit(connection, address_of(transport))
+    refused = port.connections.admit(connection, client_address(transport))
     if refused is not None:
-        port.connections.ended(refused)
+        port.connections.count_close(refused)
         transport.abort()
     return refused is None

@@ -11,28 +11,28 @@ from typing import Any, Protocol, cast
 
 import h11
 
-from dqlite_py.http.budget import Budget, UnreadInput
-from dqlite_py.http.connections import address_of, common_name, register_with_tls
+from dqlite_py.http.budget import RequestMemoryBudget, UnreadInput
+from dqlite_py.http.connections import certificate_common_name, client_address, register_with_tls
 from dqlite_py.http.h1_limits import Http1Limits as Http1Limits
-from dqlite_py.http.tenants import TenantTurns
+from dqlite_py.http.tenants import TenantLoopShare
 from dqlite_py.http.web import (
-    SLOW_BODY,
-    UNBUFFERED,
+    NO_PROXY_BUFFERING_HEADER,
+    SLOW_BODY_STATUS,
+    BodyReadError,
+    BodyTimeout,
     BodyTooLarge,
-    BodyUnusable,
-    Patience,
     WebHandler,
     WebRequest,
 )
-from dqlite_py.http.whole_requests import WholeExchange, parsed
-from dqlite_py.loop.askers import ASKER, UNIDENTIFIED, Client
+from dqlite_py.http.whole_requests import FastPathExchange, parse_simple_request
+from dqlite_py.loop.askers import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 
-INTERNAL = 500
+INTERNAL_SERVER_ERROR = 500
 REQUEST_TIMEOUT = 408
 CONTENT_TOO_LARGE = 413
 HEADER_TOO_LARGE = 431
 VERSION_NOT_SUPPORTED = 505
-REST_S = 0.05  # for a body that is sent separately, right after the header
+BODY_ARRIVAL_WAIT_S = 0.05  # for a body that is sent separately, right after the header
 PLAIN_TEXT = "text/plain; charset=utf-8"
 _REQUEST_COST_S = 0.00005  # charged to the tenants' share for reading one request
 _BULK_READ_BYTES = 32 * 1024  # after a read of this size, a tenant's upload is deferred
@@ -49,16 +49,16 @@ class TaskStarter(Protocol):
 class Http1Observer(Protocol):
     """Receives the events of HTTP/1.1 connections. No method may raise."""
 
-    def answered(self, status: int) -> None:
+    def on_response(self, status: int) -> None:
         """Called when a complete response or a rejection with this status has been sent."""
 
-    def cut(self, reason: str) -> None:
+    def on_client_dropped(self, reason: str) -> None:
         """Called when the server disconnects a client.
 
         ``reason`` is "slow reader", "slow header", "slow body", "idle" or "unread input".
         """
 
-    def closed(self, protocol: Http1Protocol) -> None:
+    def on_closed(self, protocol: Http1Protocol) -> None:
         """Called when the connection is closed and its handler has ended or is being cancelled."""
 
 
@@ -85,26 +85,30 @@ class Http1Protocol(asyncio.Protocol):
         self._owner = owner
         self._report = report
         self._secure = secure
-        self._observer: Http1Observer = observer or _Silence()
-        self._connection = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.header_bytes)
-        self.asker = Client()
-        self.turns: TenantTurns | None = None  # set if tenants share the port with other clients
-        self.budget: Budget | None = None  # charged for unread input
+        self._observer: Http1Observer = observer or _NullObserver()
+        self._connection = h11.Connection(
+            h11.SERVER, max_incomplete_event_size=limits.max_header_bytes
+        )
+        self.client = ClientState()
+        self.tenant_share: TenantLoopShare | None = (
+            None  # set if tenants share the port with other clients
+        )
+        self.budget: RequestMemoryBudget | None = None  # charged for unread input
         self.tenant_paths: tuple[str, ...] = ()  # see ``H2Config``
-        self._wire: Wire
+        self._transport: BufferedTransport
         self._certificate_name: str | None = None
-        self._client = ""
+        self._client_address = ""
         self._task: asyncio.Task[None] | None = None
-        self._exchange: Exchange | WholeExchange | None = None
+        self._exchange: H11Exchange | FastPathExchange | None = None
         self.idle_since_s: float | None = None  # set while waiting for the next request
         self._served = 0
-        self._knows_h11 = False  # if so, h11 may have buffered the next request
-        self._idling: asyncio.TimerHandle | None = None
+        self._has_used_h11 = False  # if so, h11 may have buffered the next request
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._draining = False
-        self._giving_up: asyncio.TimerHandle | None = None
+        self._half_close_timer: asyncio.TimerHandle | None = None
 
     @property
-    def asked(self) -> bool:
+    def has_made_request(self) -> bool:
         """Whether the client has made at least one request."""
         return self._served > 0 or self._exchange is not None
 
@@ -114,7 +118,11 @@ class Http1Protocol(asyncio.Protocol):
         self._draining = True
         if self._exchange is not None:
             self._exchange.close_after = True
-        if self.idle_since_s is not None and not self._wire.has_input and self._task is not None:
+        if (
+            self.idle_since_s is not None
+            and not self._transport.has_input
+            and self._task is not None
+        ):
             self._task.cancel()
 
     def close(self) -> None:
@@ -122,117 +130,119 @@ class Http1Protocol(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """Close the connection and discard the output that the client has not read."""
-        self._wire.abort()
+        self._transport.abort()
 
     # --- the transport's callbacks -------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the task that serves the connection's requests."""
         # uvloop's transports implement the interface without inheriting from it.
         plain = cast(asyncio.Transport, transport)
-        self._wire = Wire(plain, self._limits, self._observer.cut, self.budget)
-        self._client = address_of(transport)
+        self._transport = BufferedTransport(
+            plain, self._limits, self._observer.on_client_dropped, self.budget
+        )
+        self._client_address = client_address(transport)
         if self._secure:
-            self._certificate_name = common_name(transport.get_extra_info("peercert"))
+            self._certificate_name = certificate_common_name(transport.get_extra_info("peercert"))
             register_with_tls(self, transport)
-        self._task = self._owner.create_task(self._converse())
+        self._task = self._owner.create_task(self._serve_connection())
 
     def data_received(self, data: bytes) -> None:
         """Buffer bytes from the client, and throttle a tenant's large upload."""
-        self._wire.received(data)
-        tenant = self.asker.tenant
-        if len(data) >= _BULK_READ_BYTES and tenant is not None and self.turns is not None:
-            self._wire.throttle()
-            self.turns.defer(tenant, self._read_on)
+        self._transport.on_data(data)
+        tenant = self.client.tenant
+        if len(data) >= _BULK_READ_BYTES and tenant is not None and self.tenant_share is not None:
+            self._transport.throttle()
+            self.tenant_share.defer(tenant, self._resume_upload)
 
-    def _read_on(self) -> float:
-        self._wire.unthrottle()
+    def _resume_upload(self) -> float:
+        self._transport.unthrottle()
         return _BULK_READ_COST_S
 
     def eof_received(self) -> bool:
         """Give the current response time to finish, because many clients half-close early."""
-        self._wire.ended()
+        self._transport.on_eof()
         loop = asyncio.get_running_loop()
-        self._giving_up = loop.call_later(self._limits.half_closed_s, self.close)
+        self._half_close_timer = loop.call_later(self._limits.half_closed_timeout_s, self.close)
         return not self._secure  # TLS has no half-closed connections
 
     def pause_writing(self) -> None:
         """Make the handler's writes wait until the transport's buffer drains."""
-        self._wire.pause()
+        self._transport.pause_writing()
 
     def resume_writing(self) -> None:
         """Let the handler's writes continue."""
-        self._wire.resume()
+        self._transport.resume_writing()
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Cancel the handler and the timers, and notify the observer."""
-        self._wire.lost()
-        for timer in (self._giving_up, self._idling):
+        self._transport.on_connection_lost()
+        for timer in (self._half_close_timer, self._idle_timer):
             if timer is not None:
                 timer.cancel()
         if self._task is not None:
             self._task.cancel()
-        self.asker.on_tenant = None
+        self.client.on_tenant = None
         # Break the reference cycle: after a flood of connections, collecting them would stall the
         # loop.
-        observer, self._observer = self._observer, _Silence()
-        observer.closed(self)
+        observer, self._observer = self._observer, _NullObserver()
+        observer.on_closed(self)
 
     # --- serving requests -------------------------------------------------------------------------
-    async def _converse(self) -> None:
-        ASKER.set(self.asker)
-        whole = False
+    async def _serve_connection(self) -> None:
+        CURRENT_CLIENT.set(self.client)
+        ended_cleanly = False
         try:
-            while await self._one_request():
+            while await self._serve_one_request():
                 pass
-            whole = True
+            ended_cleanly = True
         except Exception as error:
             self._report("", error)  # a bug in this package; other connections continue
         finally:
-            if whole or self.idle_since_s is not None:
-                self._wire.close()
+            if ended_cleanly or self.idle_since_s is not None:
+                self._transport.close()
             else:
-                self._wire.abort()
+                self._transport.abort()
 
-    async def _one_request(self) -> bool:
+    async def _serve_one_request(self) -> bool:
         """Serve one request; return whether the connection can be reused."""
-        if not (self._knows_h11 and self._connection.trailing_data[0]):
-            if not await self._begun():
+        if not (self._has_used_h11 and self._connection.trailing_data[0]):
+            if not await self._wait_for_request():
                 return False
-            if self.turns is not None:
-                await self._wait_for_turn(self.turns)
-            if (whole := await self._whole()) is not None:
-                return await self._serve(whole)
-        self._knows_h11 = True
+            if self.tenant_share is not None:
+                await self._wait_for_tenant_share(self.tenant_share)
+            if (fast_exchange := await self._try_fast_path()) is not None:
+                return await self._serve_fast_path(fast_exchange)
+        self._has_used_h11 = True
         try:
             request = await self._next_request()
         except h11.RemoteProtocolError as error:
-            await self._refuse(error.error_status_hint, str(error))
+            await self._reject_request(error.error_status_hint, str(error))
             return False
         except TimeoutError:
-            self._observer.cut("slow header")
-            await self._refuse(REQUEST_TIMEOUT, "the request comes too slowly")
+            self._observer.on_client_dropped("slow header")
+            await self._reject_request(REQUEST_TIMEOUT, "the request comes too slowly")
             return False
         if request is None:
             return False
-        body = Body(self._connection, self._wire, self._limits)
-        self._exchange = exchange = Exchange(
+        body = RequestBodyReader(self._connection, self._transport, self._limits)
+        self._exchange = exchange = H11Exchange(
             self._connection,
-            self._wire,
+            self._transport,
             request,
             body,
             secure=self._secure,
             certificate_name=self._certificate_name,
-            client=self._client,
+            client=self._client_address,
         )
         # With both headers, a proxy may disagree about where the body ends (RFC 9112 section 6.1).
         is_ambiguous = {"transfer-encoding", "content-length"} <= exchange.request.headers.keys()
         exchange.close_after = self._draining or is_ambiguous
-        if not await self._answer(exchange):
+        if not await self._run_handler(exchange):
             return False
         self._served += 1
-        usable = not exchange.close_after and not body.unusable and await body.skip()
+        usable = not exchange.close_after and not body.is_broken and await body.discard_rest()
         reusable = usable and self._is_reusable()
         if reusable:
             self._connection.start_next_cycle()
@@ -241,32 +251,32 @@ class Http1Protocol(asyncio.Protocol):
         self._exchange = None
         return reusable
 
-    async def _wait_for_turn(self, turns: TenantTurns) -> None:
+    async def _wait_for_tenant_share(self, share: TenantLoopShare) -> None:
         """Keep a tenant's request within the tenants' share of the event loop."""
         now_s = asyncio.get_running_loop().time()
-        if self.asker.tenant is None:
-            turns.other_request_s = now_s
-        elif turns.is_contended(now_s):
-            await turns.admit(self.asker.tenant, _REQUEST_COST_S)
+        if self.client.tenant is None:
+            share.last_non_tenant_request_s = now_s
+        elif share.is_contended(now_s):
+            await share.admit(self.client.tenant, _REQUEST_COST_S)
 
-    async def _whole(self) -> WholeExchange | None:
+    async def _try_fast_path(self) -> FastPathExchange | None:
         """Return the next request's exchange if it can be parsed without h11, otherwise None."""
-        wire, limits, client = self._wire, self._limits, self._client
+        wire, limits, client = self._transport, self._limits, self._client_address
         peer = self._secure, self._certificate_name, client
-        found = parsed(wire.waiting, limits.header_bytes, *peer)
-        if isinstance(found, int) and 0 < found <= limits.read_ahead_bytes:
-            await wire.hold(found, REST_S)
-            found = parsed(wire.waiting, limits.header_bytes, *peer)
-        if isinstance(found, int):
+        result = parse_simple_request(wire.buffered_input, limits.max_header_bytes, *peer)
+        if isinstance(result, int) and 0 < result <= limits.read_ahead_bytes:
+            await wire.wait_for_bytes(result, BODY_ARRIVAL_WAIT_S)
+            result = parse_simple_request(wire.buffered_input, limits.max_header_bytes, *peer)
+        if isinstance(result, int):
             return None
-        request, size_bytes = found
-        wire.drop(size_bytes)
-        return WholeExchange(wire, request)
+        request, size_bytes = result
+        wire.consume(size_bytes)
+        return FastPathExchange(wire, request)
 
-    async def _serve(self, exchange: WholeExchange) -> bool:
+    async def _serve_fast_path(self, exchange: FastPathExchange) -> bool:
         self._exchange = exchange
         exchange.close_after = self._draining
-        if not await self._answer(exchange):
+        if not await self._run_handler(exchange):
             return False
         self._served += 1
         if exchange.close_after:
@@ -285,35 +295,39 @@ class Http1Protocol(asyncio.Protocol):
         """
         event = self._connection.next_event()
         between = event is h11.NEED_DATA and not self._connection.trailing_data[0]
-        if between and not await self._begun():
+        if between and not await self._wait_for_request():
             return None
-        async with asyncio.timeout(self._limits.header_s):
+        async with asyncio.timeout(self._limits.header_timeout_s):
             while event is h11.NEED_DATA:
                 # Most of a body stays in the transport's buffer, which charges it to the budget.
-                self._connection.receive_data(await self._wire.read(self._limits.header_bytes))
+                self._connection.receive_data(
+                    await self._transport.read(self._limits.max_header_bytes)
+                )
                 event = self._connection.next_event()
         if not isinstance(event, h11.Request):
             return None  # ConnectionClosed
         if not event.http_version.startswith(b"1."):  # as in the preface of HTTP/2
             raise h11.RemoteProtocolError("this is HTTP/1.1", VERSION_NOT_SUPPORTED)
-        if _header_bytes(event) > self._limits.header_bytes:
+        if _header_bytes(event) > self._limits.max_header_bytes:
             raise h11.RemoteProtocolError("the header is too large", HEADER_TOO_LARGE)
         return event
 
-    async def _begun(self) -> bool:
+    async def _wait_for_request(self) -> bool:
         """Wait for the first byte of the next request; return False if the connection is draining.
 
         The task is cancelled if the client stays idle for too long.
         """
-        if self._wire.has_input:
+        if self._transport.has_input:
             return True
         if self._draining:
             return False
         loop = asyncio.get_running_loop()
         self.idle_since_s = loop.time()
-        if self._idling is None or self._served == 1:  # the timeout differs after the first request
+        if (
+            self._idle_timer is None or self._served == 1
+        ):  # the timeout differs after the first request
             self._check_idle()
-        await self._wire.readable()
+        await self._transport.wait_until_readable()
         self.idle_since_s = None
         return True
 
@@ -323,25 +337,25 @@ class Http1Protocol(asyncio.Protocol):
         One timer serves many requests, because a timer per request would add noticeably to the cost
         of a short response.
         """
-        if self._idling is not None:
-            self._idling.cancel()
-            self._idling = None
-        if self.idle_since_s is None or self._wire.has_input or self._task is None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
+        if self.idle_since_s is None or self._transport.has_input or self._task is None:
             return
         loop = asyncio.get_running_loop()
-        patience_s = self._limits.idle_s if self._served else self._limits.header_s
-        ends_s = self.idle_since_s + patience_s
+        timeout_s = self._limits.idle_timeout_s if self._served else self._limits.header_timeout_s
+        ends_s = self.idle_since_s + timeout_s
         if loop.time() < ends_s:
-            self._idling = loop.call_at(ends_s, self._check_idle)
+            self._idle_timer = loop.call_at(ends_s, self._check_idle)
         else:
-            self._observer.cut("idle")
+            self._observer.on_client_dropped("idle")
             self._task.cancel()
 
-    async def _answer(self, exchange: Exchange | WholeExchange) -> bool:
+    async def _run_handler(self, exchange: H11Exchange | FastPathExchange) -> bool:
         """Run the handler for one request; return False if the response had to be truncated."""
         path = exchange.request.path
-        if self.asker.tenant is None and path.startswith(self.tenant_paths):
-            self.asker.set_tenant(UNIDENTIFIED)
+        if self.client.tenant is None and path.startswith(self.tenant_paths):
+            self.client.set_tenant(UNIDENTIFIED_TENANT)
         try:
             await self._handler(exchange.request, exchange)
             if not exchange.status:
@@ -349,47 +363,49 @@ class Http1Protocol(asyncio.Protocol):
             await exchange.finish()
         except BodyTooLarge as error:
             exchange.close_after = True  # the rest of the body is not read
-            return await self._instead(exchange, CONTENT_TOO_LARGE, str(error))
-        except BodyUnusable as error:
-            if error.status == SLOW_BODY:
-                self._observer.cut("slow body")
-            return await self._instead(exchange, error.status, error.reason)
+            return await self._send_error(exchange, CONTENT_TOO_LARGE, str(error))
+        except BodyReadError as error:
+            if error.status == SLOW_BODY_STATUS:
+                self._observer.on_client_dropped("slow body")
+            return await self._send_error(exchange, error.status, error.reason)
         except Exception as error:
             self._report(path, error)
-            return await self._instead(exchange, INTERNAL, "internal error")
-        self._observer.answered(exchange.status)
+            return await self._send_error(exchange, INTERNAL_SERVER_ERROR, "internal error")
+        self._observer.on_response(exchange.status)
         return True
 
-    async def _instead(self, exchange: Exchange | WholeExchange, status: int, reason: str) -> bool:
+    async def _send_error(
+        self, exchange: H11Exchange | FastPathExchange, status: int, reason: str
+    ) -> bool:
         if exchange.status:
-            if isinstance(exchange, WholeExchange):
-                await exchange.show()
-            self._wire.abort()  # a truncated response must not look complete
+            if isinstance(exchange, FastPathExchange):
+                await exchange.flush_head()
+            self._transport.abort()  # a truncated response must not look complete
             return False
-        await exchange.refuse(status, reason)
-        self._observer.answered(status)
+        await exchange.send_error(status, reason)
+        self._observer.on_response(status)
         return True
 
-    async def _refuse(self, status: int, reason: str) -> None:
-        answer = refusal(self._connection, status, reason)
-        if answer:
-            await self._wire.write(answer)
-            self._observer.answered(status)
+    async def _reject_request(self, status: int, reason: str) -> None:
+        response = encode_error_response(self._connection, status, reason)
+        if response:
+            await self._transport.write(response)
+            self._observer.on_response(status)
             await self._linger()
 
     async def _linger(self) -> None:
         unread = self._connection.their_state in {h11.SEND_BODY, h11.ERROR}
-        await self._wire.linger(unread=unread or self._wire.has_input)
+        await self._transport.linger_before_close(unread=unread or self._transport.has_input)
 
 
-class _Silence:
-    def answered(self, status: int) -> None:
+class _NullObserver:
+    def on_response(self, status: int) -> None:
         """Ignore the event."""
 
-    def cut(self, reason: str) -> None:
+    def on_client_dropped(self, reason: str) -> None:
         """Ignore the event."""
 
-    def closed(self, protocol: Http1Protocol) -> None:
+    def on_closed(self, protocol: Http1Protocol) -> None:
         """Ignore the event."""
 
 
@@ -398,7 +414,7 @@ def _header_bytes(request: h11.Request) -> int:
     return fields + len(request.method) + len(request.target) + 12
 
 
-class Wire:
+class BufferedTransport:
     """Awaitable reads and writes over an asyncio transport, whose protocol forwards its callbacks.
 
     The input buffer holds at most ``read_ahead_bytes`` plus one read, and the output buffer
@@ -410,36 +426,36 @@ class Wire:
         self,
         transport: asyncio.Transport,
         limits: Http1Limits,
-        cut: Callable[[str], None],
-        budget: Budget | None = None,
+        on_dropped: Callable[[str], None],
+        budget: RequestMemoryBudget | None = None,
     ) -> None:
         self._transport = transport
         self._limits = limits
-        self._cut = cut
+        self._on_dropped = on_dropped
         self._loop = asyncio.get_running_loop()
         self._inbox = bytearray()
         self._ended = False  # the client has half-closed
         self._lost = asyncio.Event()
         self._readable = asyncio.Event()
         self._reading_paused = self._is_throttled = False
-        self._unread = UnreadInput(budget, self._give_up)
+        self._unread = UnreadInput(budget, self._drop_for_unread_input)
         self._writable = asyncio.Event()
         self._writable.set()
         self._is_full = False  # the negation of ``_writable``, which saves a call
         transport.set_write_buffer_limits(high=limits.write_ahead_bytes)
 
     # --- the transport's callbacks -------------------------------------------------------------
-    def received(self, data: bytes) -> None:
+    def on_data(self, data: bytes) -> None:
         """Buffer bytes from the client, and pause reading if the buffer is full."""
         self._inbox += data
         self._readable.set()
-        self._unread.set(len(self._inbox))
+        self._unread.set_size(len(self._inbox))
         if len(self._inbox) > self._limits.read_ahead_bytes and not self._reading_paused:
             self._reading_paused = True
             self._transport.pause_reading()
 
-    def _give_up(self) -> None:
-        self._cut("unread input")
+    def _drop_for_unread_input(self) -> None:
+        self._on_dropped("unread input")
         self.abort()
 
     def throttle(self) -> None:
@@ -460,26 +476,28 @@ class Wire:
             self._reading_paused = False
             self._transport.resume_reading()
 
-    def ended(self) -> None:
+    def on_eof(self) -> None:
         """Record that the client will send no more data."""
         self._ended = True
         self._readable.set()
 
-    def lost(self) -> None:
+    def on_connection_lost(self) -> None:
         """Release the buffers of a closed connection, and wake readers and writers."""
         self._lost.set()
         self._unread.close()
-        self._cut = _Silence().cut  # the observer refers back to this object
+        self._on_dropped = (
+            _NullObserver().on_client_dropped
+        )  # the observer refers back to this object
         self._inbox.clear()  # otherwise it would wait for the garbage collector
-        self.ended()
+        self.on_eof()
         self._writable.set()
 
-    def pause(self) -> None:
+    def pause_writing(self) -> None:
         """Make writes wait, because the transport holds more than ``write_ahead_bytes``."""
         self._is_full = True
         self._writable.clear()
 
-    def resume(self) -> None:
+    def resume_writing(self) -> None:
         """Let writes continue, because the transport's buffer has drained."""
         self._is_full = False
         self._writable.set()
@@ -490,7 +508,7 @@ class Wire:
         """Whether ``read`` would return without waiting."""
         return self._ended or bool(self._inbox)
 
-    async def readable(self) -> None:
+    async def wait_until_readable(self) -> None:
         """Wait until there is input or the client has half-closed the connection."""
         if not self.has_input:
             await self._readable.wait()
@@ -502,27 +520,27 @@ class Wire:
         """
         await self._readable.wait()
         data = bytes(self._inbox if max_bytes is None else self._inbox[:max_bytes])
-        self.drop(len(data))
+        self.consume(len(data))
         return data
 
     @property
-    def waiting(self) -> bytearray:
+    def buffered_input(self) -> bytearray:
         """The received bytes that have not been consumed. The caller must not modify them."""
         return self._inbox
 
-    async def hold(self, size_bytes: int, most_s: float) -> None:
+    async def wait_for_bytes(self, size_bytes: int, timeout_s: float) -> None:
         """Wait until ``size_bytes`` are buffered, the stream ends, or the timeout expires."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(most_s):
+            async with asyncio.timeout(timeout_s):
                 while len(self._inbox) < size_bytes and not self._ended:
                     self._readable.clear()
                     await self._readable.wait()
         self._readable.set()
 
-    def drop(self, size_bytes: int) -> None:
+    def consume(self, size_bytes: int) -> None:
         """Remove the first ``size_bytes`` from the input buffer."""
         del self._inbox[:size_bytes]
-        self._unread.set(len(self._inbox))
+        self._unread.set_size(len(self._inbox))
         if not self._ended and not self._inbox:
             self._readable.clear()
         if self._reading_paused and not self._inbox:
@@ -543,17 +561,17 @@ class Wire:
         while not self._writable.is_set():
             before = self._transport.get_write_buffer_size()
             try:
-                async with asyncio.timeout(self._limits.write_stall_s):
+                async with asyncio.timeout(self._limits.write_stall_timeout_s):
                     await self._writable.wait()
             except TimeoutError:
                 if self._transport.get_write_buffer_size() >= before:
-                    self._cut("slow reader")
+                    self._on_dropped("slow reader")
                     self._transport.abort()
                     await self._lost.wait()
         if self._lost.is_set():
             raise asyncio.CancelledError
 
-    async def linger(self, *, unread: bool) -> None:
+    async def linger_before_close(self, *, unread: bool) -> None:
         """Half-close and discard input for a short time, so that the client can read the response.
 
         Closing a socket with ``unread`` input makes the kernel send a reset, which destroys
@@ -590,20 +608,20 @@ class Wire:
         self._transport.abort()
 
     def _watch_closing(self, unsent_bytes: int) -> None:
-        self._loop.call_later(self._limits.write_stall_s, self._check_closing, unsent_bytes)
+        self._loop.call_later(self._limits.write_stall_timeout_s, self._check_closing, unsent_bytes)
 
     def _check_closing(self, unsent_before: int) -> None:
         if self._lost.is_set():
             return
         unsent = self._transport.get_write_buffer_size()
         if unsent >= unsent_before:
-            self._cut("slow reader")
+            self._on_dropped("slow reader")
             self._transport.abort()
         else:
             self._watch_closing(unsent)
 
 
-class Body:
+class RequestBodyReader:
     """An asynchronous iterator over the chunks of an HTTP/1.1 request body.
 
     It sends "100 Continue" when the body is first read. Until the response starts, the client may
@@ -611,63 +629,65 @@ class Body:
     exchange is a bidirectional stream, and the client may be silent indefinitely.
     """
 
-    def __init__(self, connection: h11.Connection, wire: Wire, limits: Http1Limits) -> None:
+    def __init__(
+        self, connection: h11.Connection, wire: BufferedTransport, limits: Http1Limits
+    ) -> None:
         self._connection = connection
         self._wire = wire
         self._limits = limits
-        self.patience = Patience(limits.body_s, limits.body_bytes_per_s)
-        self.unusable = False  # if so, further input on the connection cannot be parsed
+        self.timeout = BodyTimeout(limits.body_timeout_s, limits.min_body_bytes_per_s)
+        self.is_broken = False  # if so, further input on the connection cannot be parsed
 
-    def __aiter__(self) -> Body:
+    def __aiter__(self) -> RequestBodyReader:
         return self
 
     async def __anext__(self) -> bytes:
-        if self._connection.they_are_waiting_for_100_continue and not self.patience.endless:
+        if self._connection.they_are_waiting_for_100_continue and not self.timeout.is_disabled:
             proceed = h11.InformationalResponse(status_code=100, headers=[], reason="Continue")
             await self._wire.write(self._connection.send(proceed) or b"")
         while self._connection.their_state is h11.SEND_BODY:
             try:
                 event = self._connection.next_event()
             except h11.RemoteProtocolError as error:
-                self.unusable = True
-                raise BodyUnusable(error.error_status_hint, str(error)) from None
+                self.is_broken = True
+                raise BodyReadError(error.error_status_hint, str(error)) from None
             if event is h11.NEED_DATA:
                 self._connection.receive_data(await self._read())
             elif isinstance(event, h11.Data):
-                self.patience.came(len(event.data))
+                self.timeout.on_data(len(event.data))
                 return bytes(event.data)
         raise StopAsyncIteration
 
-    async def skip(self) -> bool:
+    async def discard_rest(self) -> bool:
         """Discard the rest of the body; return False if it is too large, slow or invalid."""
         skipped_bytes = 0
         try:
-            async with asyncio.timeout(self._limits.body_s):
+            async with asyncio.timeout(self._limits.body_timeout_s):
                 async for data in self:
                     skipped_bytes += len(data)
-                    if skipped_bytes > self._limits.skip_bytes:
+                    if skipped_bytes > self._limits.max_discarded_body_bytes:
                         return False
-        except (BodyUnusable, TimeoutError):
+        except (BodyReadError, TimeoutError):
             return False
         return True
 
     async def _read(self) -> bytes:
         try:
-            return await self.patience.wait(self._wire.read())
-        except BodyUnusable:
-            self.unusable = True
+            return await self.timeout.wait(self._wire.read())
+        except BodyReadError:
+            self.is_broken = True
             raise
 
 
-class Exchange:
+class H11Exchange:
     """One HTTP/1.1 request parsed by h11, and the ``WebResponse`` through which it is served."""
 
     def __init__(
         self,
         connection: h11.Connection,
-        wire: Wire,
+        wire: BufferedTransport,
         request: h11.Request,
-        body: Body,
+        body: RequestBodyReader,
         *,
         secure: bool,
         certificate_name: str | None,
@@ -679,7 +699,7 @@ class Exchange:
         self._is_head = request.method == b"HEAD"
         self.close_after = False  # send "connection: close", and close after the response
         self.status = 0  # 0 until the response has started
-        path, query = _target(request)
+        path, query = _split_target(request)
         self.request = WebRequest(
             method=request.method.decode("ascii"),
             path=path,
@@ -688,7 +708,7 @@ class Exchange:
             chunks=body,
             secure=secure,
             certificate_name=certificate_name,
-            client=client,
+            client_address=client,
         )
 
     # --- the response -----------------------------------------------------------------------------
@@ -701,19 +721,19 @@ class Exchange:
         if body_bytes is not None:
             fields.append(("content-length", str(body_bytes)))
         else:
-            fields.append(UNBUFFERED)
+            fields.append(NO_PROXY_BUFFERING_HEADER)
         # A client that waits for "100 Continue" will not get it now. It may or may not send its
         # body, so the start of the next request would be ambiguous.
         if self._connection.they_are_waiting_for_100_continue:
             self.close_after = True
-        if self.close_after or self._body.unusable:
+        if self.close_after or self._body.is_broken:
             self.close_after = True
             fields.append(("connection", "close"))
         encoded = [(name.encode("ascii"), value.encode("utf-8")) for name, value in fields]
-        head = h11.Response(status_code=status, headers=encoded, reason=_reason(status))
+        head = h11.Response(status_code=status, headers=encoded, reason=_reason_phrase(status))
         data = self._connection.send(head)
         self.status = status
-        self._body.patience.endless = True
+        self._body.timeout.is_disabled = True
         await self._wire.write(data or b"")
 
     async def write(self, data: bytes) -> None:
@@ -729,7 +749,7 @@ class Exchange:
         """
         await self._wire.write(self._connection.send(h11.EndOfMessage()) or b"")
 
-    async def refuse(self, status: int, reason: str) -> None:
+    async def send_error(self, status: int, reason: str) -> None:
         """Send a complete plain-text error response."""
         text = f"{reason}\n".encode()
         await self.start(status, [("content-type", PLAIN_TEXT)], body_bytes=len(text))
@@ -737,7 +757,7 @@ class Exchange:
         await self.finish()
 
 
-def refusal(connection: h11.Connection, status: int, reason: str) -> bytes:
+def encode_error_response(connection: h11.Connection, status: int, reason: str) -> bytes:
     """Return the encoded error response to an invalid request, or b"" if a response has started."""
     if connection.our_state not in {h11.IDLE, h11.SEND_RESPONSE}:
         return b""
@@ -749,21 +769,21 @@ def refusal(connection: h11.Connection, status: int, reason: str) -> bytes:
         ("connection", "close"),
     ]
     events: tuple[h11.Event, ...] = (
-        h11.Response(status_code=status, headers=headers, reason=_reason(status)),
+        h11.Response(status_code=status, headers=headers, reason=_reason_phrase(status)),
         h11.Data(data=body),
         h11.EndOfMessage(),
     )
     return b"".join(connection.send(event) or b"" for event in events)
 
 
-def _reason(status: int) -> str:
+def _reason_phrase(status: int) -> str:
     try:
         return HTTPStatus(status).phrase
     except ValueError:
         return ""  # unregistered status codes are valid
 
 
-def _target(request: h11.Request) -> tuple[str, str]:
+def _split_target(request: h11.Request) -> tuple[str, str]:
     target = request.target.decode("latin-1")
     if target.lower().startswith(("http://", "https://")):  # the absolute form
         _, _, rest = target.partition("://")

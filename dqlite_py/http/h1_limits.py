@@ -9,14 +9,14 @@ from dqlite_py.records import dataclass
 class Http1Limits:
     """Size limits and timeouts of one HTTP/1.1 connection."""
 
-    header_bytes: int = 16 * 1024  # request line and headers together
-    header_s: float = 10.0  # from the first byte of a header to its end
-    idle_s: float = 75.0  # between requests; the first request gets ``header_timeout_s``
-    body_s: float = 10.0  # how long a body may stall before the response starts
-    body_bytes_per_s: int = 1024  # received bytes extend the body timeout at this rate
+    max_header_bytes: int = 16 * 1024  # request line and headers together
+    header_timeout_s: float = 10.0  # from the first byte of a header to its end
+    idle_timeout_s: float = 75.0  # between requests; the first request gets ``header_timeout_s``
+    body_timeout_s: float = 10.0  # how long a body may stall before the response starts
+    min_body_bytes_per_s: int = 1024  # received bytes extend the body timeout at this rate
     read_ahead_bytes: int = 64 * 1024  # buffered before the handler reads
-    skip_bytes: int = 64 * 1024  # a larger unread body closes the connection
+    max_discarded_body_bytes: int = 64 * 1024  # a larger unread body closes the connection
     write_ahead_bytes: int = 64 * 1024  # buffered for a slow client before the handler waits
-    write_stall_s: float = 30.0  # a client that reads nothing for this long is disconnected
-    half_closed_s: float = 5.0  # to finish the response after the client half-closes
+    write_stall_timeout_s: float = 30.0  # a client that reads nothing for this long is disconnected
+    half_closed_timeout_s: float = 5.0  # to finish the response after the client half-closes
     linger_s: float = 1.0  # lets a rejected client read the error response

@@ -7,43 +7,43 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from dqlite_py.http.budget import Budget, UnreadInput
-from dqlite_py.http.h2.connection import Connection
+from dqlite_py.http.budget import RequestMemoryBudget, UnreadInput
+from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.request_head import RequestHead
-from dqlite_py.http.h2.sender import Stream
+from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.owner import TaskOwner
 from dqlite_py.http.web import (
-    SLOW_BODY,
-    UNBUFFERED,
+    NO_PROXY_BUFFERING_HEADER,
+    SLOW_BODY_STATUS,
+    BodyReadError,
+    BodyTimeout,
     BodyTooLarge,
-    BodyUnusable,
-    Patience,
     WebHandler,
     WebRequest,
-    in_one,
+    single_chunk,
 )
 
-QUEUE_BYTES = 64 * 1024
-WHOLE_BYTES = 1024  # a complete body up to this size is not charged to the budget
-REST_BYTES = 64 * 1024  # of an unread body, after the response is ready
-REST_S = 1.0
+MAX_QUEUED_BYTES = 64 * 1024
+MAX_INLINE_BODY_BYTES = 1024  # a complete body up to this size is not charged to the budget
+MAX_DISCARDED_BODY_BYTES = 64 * 1024  # of an unread body, after the response is ready
+DISCARD_BODY_TIMEOUT_S = 1.0
 
 
-class WebHost(Protocol):
+class WebCallHost(Protocol):
     """The parts of ``H2Protocol`` that a non-gRPC request uses."""
 
-    connection: Connection
+    connection: H2Connection
     owner: TaskOwner
     loop: asyncio.AbstractEventLoop
     secure: bool
     certificate_name: str | None
     address: str
 
-    def wrote(self) -> None:
+    def schedule_flush(self) -> None:
         """Write the connection's pending output to the socket soon."""
 
-    def cut(self, reason: str) -> None:
+    def count_dropped_request(self, reason: str) -> None:
         """Count a request that the server dropped, with a short reason as the metric label."""
 
 
@@ -52,65 +52,65 @@ class H2WebCall:
 
     def __init__(
         self,
-        host: WebHost,
-        stream: Stream,
+        host: WebCallHost,
+        stream: H2Stream,
         handler: WebHandler,
         failed: Callable[[str, BaseException], None],
-        budget: Budget,
-        patience: Patience,
+        budget: RequestMemoryBudget,
+        body_timeout: BodyTimeout,
     ) -> None:
         self._host = host
         self._stream = stream
         self._handler = handler
-        self._failed = failed
+        self._on_error = failed
         self._budget = budget
-        self._patience = patience
-        self._chunks = bytearray()  # a single buffer, so tiny frames add no overhead
-        self._unread = UnreadInput(budget, self._give_up)
+        self._body_timeout = body_timeout
+        self._buffer = bytearray()  # a single buffer, so tiny frames add no overhead
+        self._unread = UnreadInput(budget, self._drop_for_unread_input)
         self._client_done = False
-        self._arrived: asyncio.Future[None] | None = None
-        self._room: asyncio.Future[None] | None = None
+        self._body_waiter: asyncio.Future[None] | None = None
+        self._drain_waiter: asyncio.Future[None] | None = None
         self._started = False
         self._head_only = stream.head.method == b"HEAD"
-        self._over = False
+        self._is_finished = False
         self._left_bytes = -1  # of the response body, if its length is known
         self._task: asyncio.Task[Any] | None = None
 
-    def begin(self, *, ended: bool) -> None:
+    def start_handler(self, *, ended: bool) -> None:
         """Start the handler's task. ``ended`` means that the request has no body."""
         self._client_done = ended
         self._task = self._host.owner.create_task(self._run())
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._on_task_done)
 
     # --- events from the connection ---------------------------------------------------------------
 
-    def body(self, data: bytes, *, ended: bool) -> None:
+    def on_body(self, data: bytes, *, ended: bool) -> None:
         """Buffer a chunk of the request body.
 
         The flow-control window reopens as the handler reads it.
         """
-        if self._over:
+        if self._is_finished:
             return
         if data:
-            self._chunks += data
-            self._unread.set(len(self._chunks))
+            self._buffer += data
+            self._unread.set_size(len(self._buffer))
         self._client_done = ended
-        if self._arrived is not None and not self._arrived.done():
-            self._arrived.set_result(None)
+        if self._body_waiter is not None and not self._body_waiter.done():
+            self._body_waiter.set_result(None)
 
-    def reset(self, code: int) -> None:
+    def on_reset(self, code: int) -> None:
         """Cancel the handler, because the stream was reset or the connection closed."""
-        self._over = True
+        self._is_finished = True
         if self._task is not None:
             self._task.cancel()
 
-    def drained(self) -> None:
+    def on_drained(self) -> None:
         """Wake a handler that waits to write, if the stream's send queue is short enough again."""
-        room = self._room
-        if room is not None and self._stream.queued_bytes <= QUEUE_BYTES // 2:
-            self._room = None
-            if not room.done():
-                room.set_result(None)
+        waiter = self._drain_waiter
+        if waiter is not None and self._stream.queued_bytes <= MAX_QUEUED_BYTES // 2:
+            self._drain_waiter = None
+            if not waiter.done():
+                waiter.set_result(None)
 
     # --- WebResponse ---
 
@@ -119,131 +119,131 @@ class H2WebCall:
     ) -> None:
         """Send the response's status and headers."""
         assert not self._started
-        self._started = self._patience.endless = True
+        self._started = self._body_timeout.is_disabled = True
         if body_bytes is None:
-            headers = [*headers, UNBUFFERED]
+            headers = [*headers, NO_PROXY_BUFFERING_HEADER]
         fields = [(b":status", b"%d" % status)]
         fields += [(name.encode("ascii"), value.encode("latin-1")) for name, value in headers]
         if body_bytes is not None:
             fields.append((b"content-length", b"%d" % body_bytes))
             self._left_bytes = body_bytes
-        if not self._over:
+        if not self._is_finished:
             connection = self._host.connection
             block = connection.encoder.encode(tuple(fields))
-            connection.headers(self._stream, block, end=False)
-            self._host.wrote()
+            connection.send_headers(self._stream, block, end=False)
+            self._host.schedule_flush()
 
     async def write(self, data: bytes) -> None:
         """Send a chunk of the response body, waiting while the send queue is full."""
-        if self._over or self._head_only or not data:
+        if self._is_finished or self._head_only or not data:
             return
         self._left_bytes -= len(data)
         # If the client is still sending, the response stays open; see ``_discard_body``.
-        self._over = self._client_done and not self._left_bytes
-        self._host.connection.data(self._stream, data, end=self._over)
-        self._host.wrote()
-        if self._stream.queued_bytes > QUEUE_BYTES:
-            self._room = self._host.loop.create_future()
-            await self._room
+        self._is_finished = self._client_done and not self._left_bytes
+        self._host.connection.send_data(self._stream, data, end=self._is_finished)
+        self._host.schedule_flush()
+        if self._stream.queued_bytes > MAX_QUEUED_BYTES:
+            self._drain_waiter = self._host.loop.create_future()
+            await self._drain_waiter
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _give_up(self) -> None:
-        self._host.cut("unread_input")
-        self._break_off(ErrorCode.ENHANCE_YOUR_CALM)
-        self.reset(ErrorCode.ENHANCE_YOUR_CALM)
+    def _drop_for_unread_input(self) -> None:
+        self._host.count_dropped_request("unread_input")
+        self._reset_stream(ErrorCode.ENHANCE_YOUR_CALM)
+        self.on_reset(ErrorCode.ENHANCE_YOUR_CALM)
 
-    def _ended(self, _task: object) -> None:
+    def _on_task_done(self, _task: object) -> None:
         self._unread.close()
-        self._chunks.clear()  # otherwise it would wait for the garbage collector
+        self._buffer.clear()  # otherwise it would wait for the garbage collector
 
     async def _run(self) -> None:
         # Most bodies arrive in the same read as their headers.
-        is_whole = self._client_done and len(self._chunks) <= WHOLE_BYTES
-        whole = self._taken() if is_whole else None
-        chunks = self._body() if whole is None else in_one(whole)
-        request = _request(self._stream.head, chunks, self._host, self._budget, whole)
+        is_complete = self._client_done and len(self._buffer) <= MAX_INLINE_BODY_BYTES
+        inline_body = self._take_buffer() if is_complete else None
+        chunks = self._body() if inline_body is None else single_chunk(inline_body)
+        request = _request(self._stream.head, chunks, self._host, self._budget, inline_body)
         try:
             await self._handler(request, self)
             if not self._started:
                 raise AssertionError("a handler returned without an answer")
-            await self._read_rest()
+            await self._discard_body()
         except asyncio.CancelledError:
-            self._break_off(ErrorCode.CANCEL)
+            self._reset_stream(ErrorCode.CANCEL)
             raise
         except BodyTooLarge as error:
-            await self._refuse(413, str(error))
-        except BodyUnusable as error:
-            if error.status == SLOW_BODY:
-                self._host.cut("slow_body")
-            await self._refuse(error.status, error.reason)
+            await self._send_error(413, str(error))
+        except BodyReadError as error:
+            if error.status == SLOW_BODY_STATUS:
+                self._host.count_dropped_request("slow_body")
+            await self._send_error(error.status, error.reason)
         except Exception as error:
-            self._failed(request.path, error)
-            await self._refuse(500, "internal error")
+            self._on_error(request.path, error)
+            await self._send_error(500, "internal error")
         else:
             self._end()
 
-    async def _refuse(self, status: int, text: str) -> None:
+    async def _send_error(self, status: int, text: str) -> None:
         if self._started:
-            self._break_off(ErrorCode.INTERNAL_ERROR)
+            self._reset_stream(ErrorCode.INTERNAL_ERROR)
             return
         body = text.encode() + b"\n"
         await self.start(status, [("content-type", "text/plain")], body_bytes=len(body))
         await self.write(body)
         self._end()
 
-    async def _read_rest(self) -> None:
+    async def _discard_body(self) -> None:
         """Read a short body that the handler ignored, because curl fails on a reset stream."""
-        if self._client_done and not self._chunks:
+        if self._client_done and not self._buffer:
             return
-        left_bytes = REST_BYTES
+        left_bytes = MAX_DISCARDED_BODY_BYTES
         with suppress(TimeoutError):
-            async with asyncio.timeout(REST_S):
+            async with asyncio.timeout(DISCARD_BODY_TIMEOUT_S):
                 async for chunk in self._body():
                     left_bytes -= len(chunk)
                     if left_bytes < 0:
                         return
 
     def _end(self) -> None:
-        if not self._over:
-            self._over = True
-            self._host.connection.data(self._stream, b"", end=True)
-            self._host.wrote()
+        if not self._is_finished:
+            self._is_finished = True
+            self._host.connection.send_data(self._stream, b"", end=True)
+            self._host.schedule_flush()
 
-    def _break_off(self, code: ErrorCode) -> None:
-        if not self._over:
-            self._over = True
+    def _reset_stream(self, code: ErrorCode) -> None:
+        if not self._is_finished:
+            self._is_finished = True
             self._host.connection.reset_stream(self._stream, code)
-            self._host.wrote()
+            self._host.schedule_flush()
 
-    def _taken(self) -> bytes:
+    def _take_buffer(self) -> bytes:
         """Return the buffered part of the body, and return its size to the flow-control window."""
-        chunk = bytes(self._chunks)
+        chunk = bytes(self._buffer)
         if chunk:
-            self._chunks.clear()
-            self._unread.set(0)
-            self._patience.came(len(chunk))
-            self._host.connection.consumed(self._stream, len(chunk))
-            self._host.wrote()
+            self._buffer.clear()
+            self._unread.set_size(0)
+            self._body_timeout.on_data(len(chunk))
+            self._host.connection.acknowledge_data(self._stream, len(chunk))
+            self._host.schedule_flush()
         return chunk
 
     async def _body(self) -> AsyncIterator[bytes]:
         while True:
-            while self._chunks:
-                yield self._taken()
+            while self._buffer:
+                yield self._take_buffer()
             if self._client_done:
                 return
-            self._arrived = self._host.loop.create_future()
-            await self._patience.wait(self._arrived)
-            self._arrived = None
+            self._body_waiter = self._host.loop.create_future()
+            await self._body_timeout.wait(self._body_waiter)
+            self._body_waiter = None
 
 
 def _request(
     head: RequestHead,
     chunks: AsyncIterator[bytes],
-    host: WebHost,
-    budget: Budget,
-    whole: bytes | None,
+    host: WebCallHost,
+    budget: RequestMemoryBudget,
+    inline_body: bytes | None,
 ) -> WebRequest:
     headers: dict[str, str] = {}
     for name_bytes, value_bytes in head.fields:
@@ -264,5 +264,5 @@ def _request(
         host.certificate_name,
         host.address,
         budget,
-        whole,
+        inline_body,
     )

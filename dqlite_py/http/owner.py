@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from dqlite_py.http.turns import Portions
-from dqlite_py.loop.answers import Answer
+from dqlite_py.http.turns import HandlerPacer
+from dqlite_py.loop.answers import Promise
 
-Work = asyncio.Task[Any] | Answer[Any]
+TaskOrPromise = asyncio.Task[Any] | Promise[Any]
 
 
 class TaskOwner:
@@ -21,18 +21,18 @@ class TaskOwner:
 
     def __init__(self, failed: Callable[[BaseException], None]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._failed = failed
-        self.portions = Portions()
+        self._on_error = failed
+        self.pacer = HandlerPacer()
         self._tasks: dict[asyncio.Task[Any], Awaitable[Any] | None] = {}
-        self._answers: dict[Answer[Any], Callable[[Answer[Any]], None]] = {}
-        self._arrived: list[Answer[Any]] = []
-        self._afterwards: list[Callable[[], None]] | None = None  # set during a delivery
-        self._emptied: asyncio.Future[None] | None = None
+        self._promises: dict[Promise[Any], Callable[[Promise[Any]], None]] = {}
+        self._resolved: list[Promise[Any]] = []
+        self._after_delivery: list[Callable[[], None]] | None = None  # set during a delivery
+        self._idle_waiter: asyncio.Future[None] | None = None
         # Bind these methods once, because every call needs them.
-        self._note, self._tell = self._given, self._deliver
+        self._on_resolved_callback, self._deliver_callback = self._on_resolved, self._deliver
 
     def __len__(self) -> int:
-        return len(self._tasks) + len(self._answers)
+        return len(self._tasks) + len(self._promises)
 
     def create_task(
         self, work: Coroutine[Any, Any, Any], *, begun: Awaitable[Any] | None = None
@@ -44,93 +44,93 @@ class TaskOwner:
         """
         task = self._loop.create_task(work)
         self._tasks[task] = begun
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def wait_for(self, answer: Answer[Any], ended: Callable[[Answer[Any]], None]) -> None:
+    def watch_promise(self, promise: Promise[Any], on_done: Callable[[Promise[Any]], None]) -> None:
         """Call ``on_done`` with the promise in the event loop iteration after it is resolved.
 
         All promises resolved in one iteration are delivered together. The resolver can deliver them
         sooner with ``Promise.flush_callbacks``. ``close`` cancels the promise.
         """
-        self._answers[answer] = ended
-        answer.deliver = self._tell
-        answer.add_done_callback(self._note)
+        self._promises[promise] = on_done
+        promise.flush_callbacks = self._deliver_callback
+        promise.add_done_callback(self._on_resolved_callback)
 
-    def soon(self, callback: Callable[[], None]) -> None:
+    def call_after_delivery(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` after the current batch of promises is delivered.
 
         Outside a delivery, it is called in the next event loop iteration.
         """
-        if self._afterwards is None:
+        if self._after_delivery is None:
             self._loop.call_soon(callback)
         else:
-            self._afterwards.append(callback)
+            self._after_delivery.append(callback)
 
     async def close(self) -> None:
         """Cancel all tasks and promises, and wait until they have ended."""
-        while self._tasks or self._answers:
+        while self._tasks or self._promises:
             for task in self._tasks:
                 task.cancel()
-            for answer in list(self._answers):
-                answer.cancel()
+            for promise in list(self._promises):
+                promise.cancel()
             if self._tasks:
                 await asyncio.wait(self._tasks)
             else:
                 await asyncio.sleep(0)
 
-    async def ended(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until no task or promise is outstanding."""
-        while self._tasks or self._answers:
-            if self._emptied is None or self._emptied.done():
-                self._emptied = self._loop.create_future()
-            await asyncio.shield(self._emptied)
+        while self._tasks or self._promises:
+            if self._idle_waiter is None or self._idle_waiter.done():
+                self._idle_waiter = self._loop.create_future()
+            await asyncio.shield(self._idle_waiter)
 
-    def _given(self, answer: Answer[Any]) -> None:
-        self._arrived.append(answer)
-        if len(self._arrived) == 1:
-            self._loop.call_soon(self._tell)
+    def _on_resolved(self, promise: Promise[Any]) -> None:
+        self._resolved.append(promise)
+        if len(self._resolved) == 1:
+            self._loop.call_soon(self._deliver_callback)
 
     def _deliver(self) -> None:
-        if not self._arrived or self._afterwards is not None:
+        if not self._resolved or self._after_delivery is not None:
             return  # already delivered, or in a delivery; later promises are scheduled separately
-        arrived, self._arrived = self._arrived, []
+        resolved, self._resolved = self._resolved, []
         afterwards: list[Callable[[], None]] = []
-        self._afterwards = afterwards
-        for answer in arrived:
-            ended = self._answers.pop(answer)
+        self._after_delivery = afterwards
+        for promise in resolved:
+            on_done = self._promises.pop(promise)
             try:
-                ended(answer)
+                on_done(promise)
             except Exception as error:  # the remaining promises must still be delivered
-                self._failed(error)
-        self._afterwards = None
+                self._on_error(error)
+        self._after_delivery = None
         for callback in afterwards:
             try:
                 callback()
             except Exception as error:  # one connection must not block the responses of others
-                self._failed(error)
-        if self._emptied is not None:
-            self._check_emptied()
+                self._on_error(error)
+        if self._idle_waiter is not None:
+            self._wake_if_idle()
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         begun = self._tasks.pop(task)
         if not task.cancelled():
             error = task.exception()
             if error is not None:
-                self._failed(error)
+                self._on_error(error)
         else:
-            _forget_frames(task)
+            _clear_traceback(task)
             if isinstance(begun, Coroutine):
                 begun.close()
-        self._check_emptied()
+        self._wake_if_idle()
 
-    def _check_emptied(self) -> None:
-        emptied = self._emptied
-        if emptied is not None and not emptied.done() and not len(self):
-            emptied.set_result(None)
+    def _wake_if_idle(self) -> None:
+        waiter = self._idle_waiter
+        if waiter is not None and not waiter.done() and not len(self):
+            waiter.set_result(None)
 
 
-def _forget_frames(task: asyncio.Task[Any]) -> None:
+def _clear_traceback(task: asyncio.Task[Any]) -> None:
     """Drop the traceback of a cancelled task's CancelledError.
 
     The traceback refers to the frames, and a TaskGroup in one of them refers back to the error.

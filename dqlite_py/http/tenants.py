@@ -16,15 +16,15 @@ C = TypeVar("C")
 CONTENDED_BUDGET_S: Final = 0.00025
 UNCONTENDED_BUDGET_S: Final = 0.002
 CONTENDED_FOR_S: Final = 1.0  # after the last request of a non-tenant
-MAX_BACKLOGGED: Final = 64  # each holds the input of one read, up to 256 KiB
+MAX_BACKLOGGED_CONNECTIONS: Final = 64  # each holds the input of one read, up to 256 KiB
 
 
-class TenantTurns(LoopShare):
+class TenantLoopShare(LoopShare):
     """Tenants' share of the event loop, which is smaller while other clients are active."""
 
     def __init__(self) -> None:
         super().__init__(UNCONTENDED_BUDGET_S)
-        self.other_request_s = -CONTENDED_FOR_S  # by the loop's clock
+        self.last_non_tenant_request_s = -CONTENDED_FOR_S  # by the loop's clock
         self.backlogged: set[object] = set()  # connections with much unprocessed input
 
     def is_contended(self, now_s: float) -> bool:
@@ -32,13 +32,13 @@ class TenantTurns(LoopShare):
 
         Unprocessed input takes memory, so a large backlog gets the larger budget in any case.
         """
-        are_others_active = now_s - self.other_request_s < CONTENDED_FOR_S
-        contended = are_others_active and len(self.backlogged) <= MAX_BACKLOGGED
+        are_others_active = now_s - self.last_non_tenant_request_s < CONTENDED_FOR_S
+        contended = are_others_active and len(self.backlogged) <= MAX_BACKLOGGED_CONNECTIONS
         self.budget_s = CONTENDED_BUDGET_S if contended else UNCONTENDED_BUDGET_S
         return contended
 
 
-class ByTenant(Generic[C]):
+class UsageByTenant(Generic[C]):
     """Tracks a quantity per connection, such as its unsent bytes, and its sum per tenant."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class ByTenant(Generic[C]):
         self._amounts: dict[str, dict[C, int]] = {}  # oldest connection first
         self._sums: dict[str, int] = {}
 
-    def set(self, tenant: str, connection: C, amount: int) -> None:
+    def set_usage(self, tenant: str, connection: C, amount: int) -> None:
         """Record the amount that a connection uses; 0 removes the connection."""
         amounts = self._amounts.setdefault(tenant, {})
         change = amount - amounts.pop(connection, 0)
@@ -57,7 +57,7 @@ class ByTenant(Generic[C]):
         elif not amounts:
             del self._amounts[tenant], self._sums[tenant]
 
-    def largest(self) -> dict[C, int]:
+    def largest_tenant_usage(self) -> dict[C, int]:
         """Return the per-connection usage of the tenant that uses most; empty without tenants."""
         if not self._sums:
             return {}

@@ -7,25 +7,25 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.loop.askers import CURRENT_CLIENT
 
-TURN_S = 0.002  # for all connections together, before other callbacks run
-SUSPECTS_SHARE = 0.2  # of the loop's time, for all throttled connections together
-MOST_TOGETHER = 8  # they cause about a millisecond of work
+ITERATION_BUDGET_S = 0.002  # for all connections together, before other callbacks run
+THROTTLED_TIME_SHARE = 0.2  # of the loop's time, for all throttled connections together
+MAX_HANDLERS_PER_ITERATION = 8  # they cause about a millisecond of work
 
 
-class Turning(Protocol):
+class Schedulable(Protocol):
     """A connection with unprocessed input that ``FairScheduler`` can run in time slices."""
 
     @property
-    def suspect(self) -> bool:
+    def is_throttled(self) -> bool:
         """Whether the peer is using up a flood limit, and gets less processing time."""
 
-    def take_turn(self) -> bool:
+    def process_input(self) -> bool:
         """Process one time slice of the received input; return whether more input remains."""
 
 
-class Turns:
+class FairScheduler:
     """Runs the connections that have unprocessed input in round-robin order.
 
     Throttled connections have a separate queue, and together get a fixed share of the time. A flood
@@ -34,18 +34,18 @@ class Turns:
     """
 
     def __init__(self) -> None:
-        self._waiting: deque[Turning] = deque()
-        self._suspects: deque[Turning] = deque()
+        self._waiting: deque[Schedulable] = deque()
+        self._throttled: deque[Schedulable] = deque()
         self._scheduled = False
-        self._suspects_scheduled = False
+        self._throttled_scheduled = False
 
-    def wait(self, one: Turning) -> None:
+    def enqueue(self, connection: Schedulable) -> None:
         """Schedule a time slice for ``connection``, which must not be queued already."""
-        if one.suspect:
-            self._suspects.append(one)
-            self._schedule_suspects(0.0)
+        if connection.is_throttled:
+            self._throttled.append(connection)
+            self._schedule_throttled(0.0)
         else:
-            self._waiting.append(one)
+            self._waiting.append(connection)
             self._schedule()
 
     def _schedule(self) -> None:
@@ -53,38 +53,38 @@ class Turns:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._run)
 
-    def _schedule_suspects(self, pause_s: float) -> None:
-        if self._suspects and not self._suspects_scheduled:
-            self._suspects_scheduled = True
-            asyncio.get_running_loop().call_later(pause_s, self._run_suspect)
+    def _schedule_throttled(self, pause_s: float) -> None:
+        if self._throttled and not self._throttled_scheduled:
+            self._throttled_scheduled = True
+            asyncio.get_running_loop().call_later(pause_s, self._run_throttled)
 
     def _run(self) -> None:
         self._scheduled = False
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + TURN_S
+        end_s = loop.time() + ITERATION_BUDGET_S
         try:
             for _ in range(len(self._waiting)):
-                self._hear(self._waiting.popleft())
+                self._run_slice(self._waiting.popleft())
                 if loop.time() >= end_s:
                     break
         finally:  # a bug in one connection must not stall the others
             self._schedule()
 
-    def _run_suspect(self) -> None:
+    def _run_throttled(self) -> None:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            self._hear(self._suspects.popleft())
+            self._run_slice(self._throttled.popleft())
         finally:
-            self._suspects_scheduled = False
-            self._schedule_suspects((loop.time() - began_s) * (1.0 / SUSPECTS_SHARE - 1.0))
+            self._throttled_scheduled = False
+            self._schedule_throttled((loop.time() - began_s) * (1.0 / THROTTLED_TIME_SHARE - 1.0))
 
-    def _hear(self, one: Turning) -> None:
-        if one.take_turn():
-            self.wait(one)
+    def _run_slice(self, connection: Schedulable) -> None:
+        if connection.process_input():
+            self.enqueue(connection)
 
 
-class Portions:
+class HandlerPacer:
     """Limits how many stream handlers start or are cancelled in one event loop iteration.
 
     A connection may open thousands of streams, or lose them all at once. Each costs little, but
@@ -93,35 +93,39 @@ class Portions:
     """
 
     def __init__(self) -> None:
-        self.waiting: dict[object, deque[Callable[[], object]]] = {}  # in round-robin order
-        self._left = MOST_TOGETHER  # in this iteration; 0 while any work is pending
+        self.pending_by_client: dict[
+            object, deque[Callable[[], object]]
+        ] = {}  # in round-robin order
+        self._remaining = (
+            MAX_HANDLERS_PER_ITERATION  # in this iteration; 0 while any work is pending
+        )
         self._scheduled = False
 
-    def do(self, asker: object, work: Callable[[], object]) -> None:
+    def submit(self, client: object, work: Callable[[], object]) -> None:
         """Call ``work`` on behalf of ``client``, now or in a later iteration. It must not raise."""
-        if self._left:
-            self._left -= 1
+        if self._remaining:
+            self._remaining -= 1
             self._schedule()
             work()
         else:
-            self.waiting.setdefault(asker, deque()).append(work)
+            self.pending_by_client.setdefault(client, deque()).append(work)
 
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._next_turn)
+            asyncio.get_running_loop().call_soon(self._run_pending)
 
-    def _next_turn(self) -> None:
+    def _run_pending(self) -> None:
         self._scheduled = False
-        self._left = MOST_TOGETHER
-        waiting = self.waiting
-        while waiting and self._left:
-            self._left -= 1
+        self._remaining = MAX_HANDLERS_PER_ITERATION
+        waiting = self.pending_by_client
+        while waiting and self._remaining:
+            self._remaining -= 1
             self._schedule()
-            asker = next(iter(waiting))
-            queue = waiting.pop(asker)
+            client = next(iter(waiting))
+            queue = waiting.pop(client)
             work = queue.popleft()
             if queue:
-                waiting[asker] = queue
-            ASKER.set(asker)
+                waiting[client] = queue
+            CURRENT_CLIENT.set(client)
             work()

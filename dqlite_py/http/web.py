@@ -10,15 +10,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import replace
 from typing import Protocol, TypeVar
 
-from dqlite_py.http.budget import Budget
+from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.records import dataclass
 
 T = TypeVar("T")
 
-SLOW_BODY = 408
-TOO_MUCH = "too many bytes of incomplete requests, try again later"
+SLOW_BODY_STATUS = 408
+BUDGET_EXHAUSTED_MESSAGE = "too many bytes of incomplete requests, try again later"
 # Without this header nginx holds a streamed response back until its buffer is full.
-UNBUFFERED = ("x-accel-buffering", "no")
+NO_PROXY_BUFFERING_HEADER = ("x-accel-buffering", "no")
 
 
 class BodyTooLarge(Exception):
@@ -27,12 +27,12 @@ class BodyTooLarge(Exception):
     If the handler does not catch it, the server responds with status 413.
     """
 
-    def __init__(self, most_bytes: int) -> None:
-        super().__init__(f"the body is larger than {most_bytes} bytes")
-        self.most_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        super().__init__(f"the body is larger than {max_bytes} bytes")
+        self.max_bytes = max_bytes
 
 
-class BodyUnusable(Exception):
+class BodyReadError(Exception):
     """The rest of a request body cannot be read: it is malformed, too slow, or over the budget.
 
     If the handler does not catch it, the server responds with ``status`` and ``reason``.
@@ -44,7 +44,7 @@ class BodyUnusable(Exception):
         self.reason = reason
 
 
-class Patience:
+class BodyTimeout:
     """Limits the total time that a handler waits for a request body.
 
     Waiting uses the allowance up, and received bytes replenish it up to ``max_s``. The server sets
@@ -52,26 +52,28 @@ class Patience:
     silent indefinitely.
     """
 
-    __slots__ = ("_bytes_per_s", "_left_s", "_most_s", "endless")
+    __slots__ = ("_bytes_per_s", "_left_s", "_max_s", "is_disabled")
 
-    def __init__(self, most_s: float, bytes_per_s: int) -> None:
-        self._most_s = self._left_s = most_s
+    def __init__(self, max_s: float, bytes_per_s: int) -> None:
+        self._max_s = self._left_s = max_s
         self._bytes_per_s = bytes_per_s
-        self.endless = False
+        self.is_disabled = False
 
-    def came(self, size_bytes: int) -> None:
+    def on_data(self, size_bytes: int) -> None:
         """Extend the allowance for a received chunk of the body."""
-        self._left_s = min(self._left_s + size_bytes / self._bytes_per_s, self._most_s)
+        self._left_s = min(self._left_s + size_bytes / self._bytes_per_s, self._max_s)
 
-    async def wait(self, coming: Awaitable[T]) -> T:
+    async def wait(self, awaitable: Awaitable[T]) -> T:
         """Await the next chunk; raise BodyReadError (408) if the allowance runs out first."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
-            async with asyncio.timeout(None if self.endless else self._left_s):
-                result = await coming
+            async with asyncio.timeout(None if self.is_disabled else self._left_s):
+                result = await awaitable
         except TimeoutError:
-            raise BodyUnusable(SLOW_BODY, "the body of the request comes too slowly") from None
+            raise BodyReadError(
+                SLOW_BODY_STATUS, "the body of the request comes too slowly"
+            ) from None
         self._left_s -= loop.time() - began_s
         return result
 
@@ -93,70 +95,70 @@ class WebRequest:
     chunks: AsyncIterator[bytes]
     secure: bool = False  # over TLS
     certificate_name: str | None = None  # the subject's common name in a verified certificate
-    client: str = ""
-    budget: Budget | None = None  # shared by all incomplete bodies
-    whole: bytes | None = None  # set if the body was complete when the handler started
+    client_address: str = ""
+    budget: RequestMemoryBudget | None = None  # shared by all incomplete bodies
+    inline_body: bytes | None = None  # set if the body was complete when the handler started
 
-    async def read(self, most_bytes: int) -> bytes:
+    async def read(self, max_bytes: int) -> bytes:
         """Return the complete body; raise BodyTooLarge if it exceeds ``max_bytes``.
 
         Raises BodyReadError (503) if the memory budget for incomplete requests is used up.
         """
-        if self.whole is not None:
-            if len(self.whole) > most_bytes:
-                raise BodyTooLarge(most_bytes)
-            return self.whole
+        if self.inline_body is not None:
+            if len(self.inline_body) > max_bytes:
+                raise BodyTooLarge(max_bytes)
+            return self.inline_body
         body = bytearray()
-        share = _Share(self.budget)
+        reservation = _BodyReservation(self.budget)
         try:
-            async with asyncio.timeout(None) as share.patience:
+            async with asyncio.timeout(None) as reservation.timeout:
                 async for chunk in self.chunks:
-                    if len(body) + len(chunk) > most_bytes:
-                        raise BodyTooLarge(most_bytes)
-                    share.take(len(chunk))
+                    if len(body) + len(chunk) > max_bytes:
+                        raise BodyTooLarge(max_bytes)
+                    reservation.reserve(len(chunk))
                     body += chunk
         except TimeoutError:
-            if share.patience.expired():
-                raise BodyUnusable(503, TOO_MUCH) from None
+            if reservation.timeout.expired():
+                raise BodyReadError(503, BUDGET_EXHAUSTED_MESSAGE) from None
             raise
         finally:
-            share.give_back()
+            reservation.release()
         return bytes(body)
 
 
-async def in_one(body: bytes) -> AsyncIterator[bytes]:
+async def single_chunk(body: bytes) -> AsyncIterator[bytes]:
     """Yield a complete body as a single chunk, or nothing if it is empty."""
     if body:
         yield body
 
 
-class _Share:
+class _BodyReservation:
     """The bytes that one request body has reserved in the memory budget, if there is a budget."""
 
-    patience: asyncio.Timeout
+    timeout: asyncio.Timeout
 
-    def __init__(self, budget: Budget | None) -> None:
+    def __init__(self, budget: RequestMemoryBudget | None) -> None:
         self._budget = budget
         self._held_bytes = 0
-        self._has_given_way = False  # more of the body can arrive before the timeout fires
+        self._is_evicted = False  # more of the body can arrive before the timeout fires
 
-    def take(self, size_bytes: int) -> None:
+    def reserve(self, size_bytes: int) -> None:
         if self._budget is None:
             return
-        if self._has_given_way or not self._budget.take(size_bytes, self):
-            raise BodyUnusable(503, TOO_MUCH)
+        if self._is_evicted or not self._budget.reserve(size_bytes, self):
+            raise BodyReadError(503, BUDGET_EXHAUSTED_MESSAGE)
         self._held_bytes += size_bytes
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         if self._budget is not None:
-            self._budget.take(-self._held_bytes, self)
-            self._budget.forget(self)
+            self._budget.reserve(-self._held_bytes, self)
+            self._budget.remove_holder(self)
             self._held_bytes = 0
 
-    def give_way(self) -> None:
-        self._has_given_way = True
-        self.give_back()
-        self.patience.reschedule(asyncio.get_running_loop().time())
+    def evict(self) -> None:
+        self._is_evicted = True
+        self.release()
+        self.timeout.reschedule(asyncio.get_running_loop().time())
 
 
 class WebResponse(Protocol):
@@ -186,11 +188,11 @@ class WebResponse(Protocol):
 WebHandler = Callable[[WebRequest, WebResponse], Awaitable[None]]
 
 
-def within_budget(handler: WebHandler, budget: Budget) -> WebHandler:
+def with_memory_budget(handler: WebHandler, budget: RequestMemoryBudget) -> WebHandler:
     """Wrap ``handler`` so that incomplete request bodies are charged to ``budget``."""
 
     def handle(request: WebRequest, response: WebResponse) -> Awaitable[None]:
-        if request.whole is None:  # a complete body is already in memory
+        if request.inline_body is None:  # a complete body is already in memory
             request = replace(request, budget=budget)
         return handler(request, response)
 

@@ -16,7 +16,7 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final, Protocol
 
-from dqlite_py.http.web import UNBUFFERED, WebRequest, in_one
+from dqlite_py.http.web import NO_PROXY_BUFFERING_HEADER, WebRequest, single_chunk
 
 # No control characters and no line folding, so that one field cannot hide another.
 _VALUE: Final = rb"[^\x00-\x1f\x7f]*"
@@ -25,76 +25,76 @@ _HEAD: Final = re.compile(
 )
 _FIELD: Final = re.compile(r"([^:]+):(.*)\r\n")  # applied only to blocks that ``_HEAD`` matched
 # Headers that need protocol features beyond a simple head and body.
-_OTHERS: Final = frozenset({"transfer-encoding", "expect", "upgrade", "te", "trailer"})
+_SLOW_PATH_HEADERS: Final = frozenset({"transfer-encoding", "expect", "upgrade", "te", "trailer"})
 _END: Final = b"\r\n\r\n"
-_MOST_DIGITS: Final = 9
-_KEPT_BYTES: Final = 1024
+_MAX_LENGTH_DIGITS: Final = 9
+_MAX_CACHED_HEAD_BYTES: Final = 1024
 _PLAIN_TEXT: Final = "text/plain; charset=utf-8"
 
 
-class Sender(Protocol):
+class ResponseWriter(Protocol):
     """The destination of a fast-path response; see ``h1.BufferedTransport.write``."""
 
     async def write(self, data: bytes) -> None:
         """Send ``data``, and wait while the output buffer is full."""
 
 
-def parsed(
-    data: bytearray, most_head_bytes: int, secure: bool, certificate_name: str | None, client: str
+def parse_simple_request(
+    data: bytearray, max_head_bytes: int, secure: bool, certificate_name: str | None, client: str
 ) -> tuple[WebRequest, int] | int:
     """Return the request at the start of ``data`` and its size, or 0 if h11 must parse it.
 
     If the header is complete but the body is not, only the expected total size is returned.
     """
-    begins = data.find(_END, 0, most_head_bytes) + len(_END)
-    if begins < len(_END):
+    body_start = data.find(_END, 0, max_head_bytes) + len(_END)
+    if body_start < len(_END):
         return 0
-    head = bytes(data[:begins])
-    is_kept = begins <= _KEPT_BYTES and b"authorization" not in head.lower()
-    plain = (_known if is_kept else _read)(head)
+    head = bytes(data[:body_start])
+    is_cacheable = body_start <= _MAX_CACHED_HEAD_BYTES and b"authorization" not in head.lower()
+    plain = (_parse_head_cached if is_cacheable else _parse_head)(head)
     if plain is None:
         return 0
     method, path, query, headers, body_bytes = plain
-    ends = begins + body_bytes
-    if len(data) < ends:
-        return ends
-    body = bytes(data[begins:ends])
-    chunks, budget = in_one(body), None
+    body_end = body_start + body_bytes
+    if len(data) < body_end:
+        return body_end
+    body = bytes(data[body_start:body_end])
+    chunks, budget = single_chunk(body), None
     peer = secure, certificate_name, client
-    return WebRequest(method, path, query, headers, chunks, *peer, budget, body), ends
+    return WebRequest(method, path, query, headers, chunks, *peer, budget, body), body_end
 
 
-def _read(head: bytes) -> tuple[str, str, str, Mapping[str, str], int] | None:
+def _parse_head(head: bytes) -> tuple[str, str, str, Mapping[str, str], int] | None:
     """Return the method, path, query, headers and body length, or None if h11 must parse them."""
-    found = _HEAD.fullmatch(head)
-    if found is None:
+    matched = _HEAD.fullmatch(head)
+    if matched is None:
         return None
-    method, target, block = found.groups()
+    method, target, block = matched.groups()
     fields = _FIELD.findall(block.decode("latin-1"))
     headers = {name.lower(): value.strip(" ") for name, value in fields}
-    if len(headers) < len(fields) or not _OTHERS.isdisjoint(headers):
+    if len(headers) < len(fields) or not _SLOW_PATH_HEADERS.isdisjoint(headers):
         return None
     length = headers.get("content-length", "0")
     if "host" not in headers or headers.get("connection", "keep-alive").lower() != "keep-alive":
         return None
-    if len(length) > _MOST_DIGITS or not (length.isascii() and length.isdigit()):
+    if len(length) > _MAX_LENGTH_DIGITS or not (length.isascii() and length.isdigit()):
         return None
     path, _, query = target.decode("ascii").partition("?")
     return method.decode("ascii"), path, query, MappingProxyType(headers), int(length)
 
 
 # Programs send the same head repeatedly. Heads with credentials bypass this cache.
-_known: Final = lru_cache(maxsize=256)(_read)
+_parse_head_cached: Final = lru_cache(maxsize=256)(_parse_head)
 
 
-class WholeExchange:
+class FastPathExchange:
     """A fast-path request and its ``WebResponse``. A short response is sent in a single write."""
 
-    def __init__(self, wire: Sender, request: WebRequest) -> None:
+    def __init__(self, wire: ResponseWriter, request: WebRequest) -> None:
         self.request = request
         self.close_after = False  # send "connection: close", and close after the response
         self.status = 0  # 0 until the response has started
-        self._wire = wire
+        self._writer = wire
         self._head = b""  # buffered until the first write
         self._left_bytes: int | None = None  # None for chunked encoding
 
@@ -104,11 +104,11 @@ class WholeExchange:
         """Set the response's status and headers, which are sent with the first write."""
         assert not self.status, "an answer starts once"
         if body_bytes is None:
-            size, headers = "transfer-encoding: chunked", [*headers, UNBUFFERED]
+            size, headers = "transfer-encoding: chunked", [*headers, NO_PROXY_BUFFERING_HEADER]
         else:
             size = f"content-length: {body_bytes}"
         end = "connection: close\r\n\r\n" if self.close_after else "\r\n"
-        text = f"{_begun(status, tuple(headers))}date: {_date(int(time.time()))}\r\n{size}\r\n{end}"
+        text = f"{_response_prefix(status, tuple(headers))}date: {_date(int(time.time()))}\r\n{size}\r\n{end}"
         self.status, self._left_bytes = status, body_bytes
         self._head = text.encode()
 
@@ -124,7 +124,7 @@ class WholeExchange:
             if self._left_bytes < 0:
                 raise ValueError("the answer is longer than it said")
         head, self._head = self._head, b""
-        await self._wire.write(head + data)
+        await self._writer.write(head + data)
 
     async def finish(self) -> None:
         """End the response. Raises ValueError if it is shorter than its content-length."""
@@ -133,17 +133,17 @@ class WholeExchange:
         end = b"0\r\n\r\n" if self._left_bytes is None else b""
         if self._head or end:
             head, self._head = self._head, b""
-            await self._wire.write(head + end)
+            await self._writer.write(head + end)
 
-    async def show(self) -> None:
+    async def flush_head(self) -> None:
         """Send the buffered status and headers before the connection is aborted.
 
         A client that has received no part of a response may retry the request automatically.
         """
         head, self._head = self._head, b""
-        await self._wire.write(head)
+        await self._writer.write(head)
 
-    async def refuse(self, status: int, reason: str) -> None:
+    async def send_error(self, status: int, reason: str) -> None:
         """Send a complete plain-text error response."""
         text = f"{reason}\n".encode()
         await self.start(status, [("content-type", _PLAIN_TEXT)], body_bytes=len(text))
@@ -157,7 +157,7 @@ def _date(now_s: int) -> str:
 
 
 @lru_cache(maxsize=64)
-def _begun(status: int, headers: tuple[tuple[str, str], ...]) -> str:
+def _response_prefix(status: int, headers: tuple[tuple[str, str], ...]) -> str:
     """Return the status line and headers of a response. Cached, because they often repeat."""
     try:
         phrase = HTTPStatus(status).phrase

@@ -5,19 +5,19 @@ DESIGN.md describes the file formats and the crash recovery.
 
 from __future__ import annotations
 
-from dqlite_py.journal.datadir import DataDir, Identity
-from dqlite_py.journal.log_writer import AppendBatch, StorageLimits, WriteResult
-from dqlite_py.journal.manifest import Manifest
-from dqlite_py.journal.raft_storage import Compaction, Installation, RaftStorage
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.journal.log_writer import AppendBatch, LogStorageLimits, LogWriteResult
+from dqlite_py.journal.manifest import LogManifest
+from dqlite_py.journal.raft_storage import LogCompaction, LogReset, RaftStorage
 
 __all__ = [
     "AppendBatch",
-    "Compaction",
     "DataDir",
-    "Identity",
-    "Installation",
-    "Manifest",
+    "LogCompaction",
+    "LogManifest",
+    "LogReset",
+    "LogStorageLimits",
+    "LogWriteResult",
+    "MemberIdentity",
     "RaftStorage",
-    "StorageLimits",
-    "WriteResult",
 ]

@@ -9,7 +9,7 @@ import struct
 from typing import Final
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import load_sealed, store_sealed
+from dqlite_py.journal.datadir import load_checksummed, store_checksummed
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
@@ -26,8 +26,10 @@ class BaseIndex:
     """
 
     index: int
-    last_frames: int
-    note: bytes = b""  # of entry ``last_write_index``, if known; persisted by ``ChecksumFile``
+    last_write_index: int
+    entry_metadata: bytes = (
+        b""  # of entry ``last_write_index``, if known; persisted by ``ChecksumFile``
+    )
 
 
 def load(disk: Disk, path: str) -> BaseIndex | None:
@@ -36,7 +38,7 @@ def load(disk: Disk, path: str) -> BaseIndex | None:
     The index is a lower bound: the database file may contain newer pages, and replaying full page
     images from the base is idempotent. Raises CorruptFile, NewerFormat or DiskFailed.
     """
-    body = load_sealed(disk, path, _MAGIC, VERSION)
+    body = load_checksummed(disk, path, _MAGIC, VERSION)
     if body is None:
         return None
     if len(body) != _BODY.size:
@@ -49,4 +51,4 @@ def store(disk: Disk, path: str, base: BaseIndex) -> None:
 
     Call this after the database file is synced and before the log is compacted. Raises DiskFailed.
     """
-    store_sealed(disk, path, _MAGIC, VERSION, _BODY.pack(base.index, base.last_frames))
+    store_checksummed(disk, path, _MAGIC, VERSION, _BODY.pack(base.index, base.last_write_index))

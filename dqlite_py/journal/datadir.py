@@ -13,13 +13,13 @@ from dqlite_py.errors import (
     DataDirInUse,
     NewerFormat,
     StartRefused,
-    disk_failure,
+    classify_disk_error,
 )
 from dqlite_py.journal import token_file
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, replace_file
 
-FORMAT: Final = 1
+FORMAT_VERSION: Final = 1
 
 # The layout of the data directory. These names are part of the on-disk format. The config package
 # is below this one and reads peer-urls.json, so it declares that name itself (PEER_URLS_FILE).
@@ -29,16 +29,16 @@ MANIFEST_FILE: Final = "manifest"
 TOKEN_FILE: Final = "token"  # noqa: S105 - a file name
 FORMER_TOKEN_FILE: Final = "token.former"  # noqa: S105 - exists during a token rotation
 WITNESS_FILE: Final = "witness.json"  # exists if this member is a witness
-MARK_FILE: Final = "mark.json"  # identifies this directory during cluster bootstrap
-ORIGIN_FILE: Final = "origin.json"  # the members that bootstrapped the cluster
-MISSED_FILE: Final = "missed.json"  # this server is a member but has lost its data
+DISK_ID_FILE: Final = "mark.json"  # identifies this directory during cluster bootstrap
+CLUSTER_ORIGIN_FILE: Final = "origin.json"  # the members that bootstrapped the cluster
+MISSING_MEMBER_FILE: Final = "missed.json"  # this server is a member but has lost its data
 RESET_FILE: Final = "reset.json"  # progress of a cluster reset, and former cluster IDs
 RESET_FLAG_FILE: Final = "reset-flag"  # prevents a second reset by accident
 ROLLBACK_FILE: Final = "rollback.json"  # a committed rollback to a backup
 RAFT_DIRECTORY: Final = "raft"
 DATABASES_DIRECTORY: Final = "db"
 PKI_DIRECTORY: Final = "pki"
-AUTHORITY_FILE: Final = "authority.pem"  # in PKI_DIRECTORY
+CA_BUNDLE_FILE: Final = "authority.pem"  # in PKI_DIRECTORY
 RESTORE_DIRECTORY: Final = "restoring"  # databases from a backup that are not loaded yet
 ROLLBACK_DIRECTORY: Final = "rollback.in-progress"
 DAMAGED_DIRECTORY: Final = "damaged"  # corrupt files, retained for inspection
@@ -51,11 +51,11 @@ TEMPORARY_DIRECTORY: Final = "temp"
 LOG_SUFFIXES: Final = (".seg", ".tmp")  # every file in RAFT_DIRECTORY has one of these
 
 _HEADER: Final = struct.Struct("<4sIII")
-_CHECKED: Final = struct.Struct("<4sII")
+_CHECKSUMMED_FIELDS: Final = struct.Struct("<4sII")
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class MemberIdentity:
     """The cluster ID, member ID and name of this member; stored when it joins a cluster."""
 
     cluster_id: int
@@ -68,9 +68,9 @@ class DataDir:
 
     def __init__(self, disk: Disk, path: str, release: Callable[[], None]) -> None:
         self._disk = disk
-        self._release = release
+        self._release_lock = release
         self.path = path
-        self.identity: Identity | None = None
+        self.identity: MemberIdentity | None = None
 
     @classmethod
     def open(cls, disk: Disk, path: str, *, cluster_id: int | None = None) -> DataDir:
@@ -93,16 +93,16 @@ class DataDir:
                 "stop that one first"
             ) from error
         except OSError as error:
-            raise disk_failure(path, error) from error
+            raise classify_disk_error(path, error) from error
         directory = cls(disk, path, release)
         try:
             directory.identity = directory._load_identity()
             if directory.identity is None:
                 directory._require_no_databases()
-                directory._require_own_log()
+                directory._require_no_foreign_log_files()
             elif cluster_id is not None:
                 directory._require_cluster(directory.identity.cluster_id, cluster_id)
-            directory._sync_names()
+            directory._sync_directories()
         except Exception:
             release()
             raise
@@ -133,11 +133,11 @@ class DataDir:
         """Return the path of the main file of database ``name``."""
         return f"{self.generation_path(generation)}/{name}.sqlite"
 
-    def base_path(self, generation: int, name: str) -> str:
+    def base_index_path(self, generation: int, name: str) -> str:
         """Return the path of the base index file of database ``name``."""
         return f"{self.generation_path(generation)}/{name}.base"
 
-    def sums_path(self, generation: int, name: str) -> str:
+    def checksums_path(self, generation: int, name: str) -> str:
         """Return the path of the page checksum file of database ``name``."""
         return f"{self.generation_path(generation)}/{name}.sums"
 
@@ -156,17 +156,17 @@ class DataDir:
         return f"{self.path}/{PKI_DIRECTORY}"
 
     @property
-    def authority_path(self) -> str:
+    def ca_bundle_path(self) -> str:
         """The path of the CA bundle that verifies the client port. The file may not exist."""
-        return f"{self.pki_path}/{AUTHORITY_FILE}"
+        return f"{self.pki_path}/{CA_BUNDLE_FILE}"
 
-    def store_identity(self, identity: Identity) -> None:
+    def store_identity(self, identity: MemberIdentity) -> None:
         """Durably write the identity file, which makes this the data directory of a member.
 
         This must be the last step of initializing a member: until then, a starting server treats
         the directory as new. Raises DiskFailed.
         """
-        self.store_document(
+        self.store_state_file(
             IDENTITY_FILE,
             {
                 "cluster_id": f"{identity.cluster_id:016x}",
@@ -190,9 +190,9 @@ class DataDir:
 
     def close(self) -> None:
         """Release the lock on the data directory."""
-        self._release()
+        self._release_lock()
 
-    def load_document(self, name: str) -> dict[str, Any] | None:
+    def load_state_file(self, name: str) -> dict[str, Any] | None:
         """Return the fields of the JSON state file ``name``, or ``None`` if it does not exist.
 
         Raises CorruptFile if any byte differs from what was stored, NewerFormat or DiskFailed.
@@ -203,30 +203,30 @@ class DataDir:
             return None
         try:
             document: dict[str, Any] = json.loads(data)
-            whole = document["check"] == _check(document)
-            if not whole or _text(document) != data:
+            is_intact = document["check"] == _document_checksum(document)
+            if not is_intact or _encode_document(document) != data:
                 raise CorruptFile(path=path, detail="its checksum is wrong")
-            if document["format"] > FORMAT:
-                raise NewerFormat(path=path, found=document["format"], supported=FORMAT)
+            if document["format"] > FORMAT_VERSION:
+                raise NewerFormat(path=path, found=document["format"], supported=FORMAT_VERSION)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise CorruptFile(path=path, detail="it is not whole") from error
         return document
 
-    def has_document(self, name: str) -> bool:
+    def has_state_file(self, name: str) -> bool:
         """Return whether the state file ``name`` exists."""
         return self._disk.exists(f"{self.path}/{name}")
 
-    def store_document(self, name: str, fields: Mapping[str, Any]) -> None:
+    def store_state_file(self, name: str, fields: Mapping[str, Any]) -> None:
         """Atomically and durably write ``fields``, which are JSON values, to the state file
         ``name``.
 
         Raises DiskFailed.
         """
-        document: dict[str, Any] = {"format": FORMAT, **fields}
-        document["check"] = _check(document)
-        self._replace(f"{self.path}/{name}", _text(document))
+        document: dict[str, Any] = {"format": FORMAT_VERSION, **fields}
+        document["check"] = _document_checksum(document)
+        self._replace(f"{self.path}/{name}", _encode_document(document))
 
-    def remove_document(self, name: str) -> None:
+    def remove_state_file(self, name: str) -> None:
         """Durably remove the state file ``name`` if it exists. Raises DiskFailed."""
         path = f"{self.path}/{name}"
         try:
@@ -234,9 +234,9 @@ class DataDir:
                 self._disk.unlink(path)
                 self._disk.sync_dir(self.path)
         except OSError as error:
-            raise disk_failure(path, error) from error  # pragma: no cover - disk error
+            raise classify_disk_error(path, error) from error  # pragma: no cover - disk error
 
-    def _sync_names(self) -> None:
+    def _sync_directories(self) -> None:
         """Sync the directories in which the previous process may have left an unsynced rename.
 
         The content of a state file is always synced before the rename. But a process that stopped
@@ -244,19 +244,19 @@ class DataDir:
         and that a power failure could still undo.
         """
         try:
-            for folder in (self.path, self.databases_path, self.pki_path):
-                if self._disk.exists(folder):
-                    self._disk.sync_dir(folder)
+            for directory in (self.path, self.databases_path, self.pki_path):
+                if self._disk.exists(directory):
+                    self._disk.sync_dir(directory)
         except OSError as error:
-            raise disk_failure(self.path, error) from error
+            raise classify_disk_error(self.path, error) from error
 
-    def _load_identity(self) -> Identity | None:
-        document = self.load_document(IDENTITY_FILE)
+    def _load_identity(self) -> MemberIdentity | None:
+        document = self.load_state_file(IDENTITY_FILE)
         if document is None:
             return None
         try:
             cluster_id = int(document["cluster_id"], 16)
-            return Identity(cluster_id, int(document["member_id"], 16), document["name"])
+            return MemberIdentity(cluster_id, int(document["member_id"], 16), document["name"])
         except (ValueError, KeyError, TypeError) as error:
             path = f"{self.path}/{IDENTITY_FILE}"
             raise CorruptFile(path=path, detail="not an identity file") from error
@@ -267,32 +267,34 @@ class DataDir:
             generations = []
             if self._disk.exists(self.databases_path):
                 generations = self._disk.listdir(self.databases_path)
-            held = any(self._disk.listdir(f"{self.databases_path}/{one}") for one in generations)
+            has_databases = any(
+                self._disk.listdir(f"{self.databases_path}/{one}") for one in generations
+            )
         except OSError as error:
-            raise disk_failure(self.databases_path, error) from error
-        if held:
+            raise classify_disk_error(self.databases_path, error) from error
+        if has_databases:
             raise CorruptFile(
                 path=f"{self.path}/{IDENTITY_FILE}",
                 detail=f"the file is missing, but there are databases in {self.databases_path}",
             )
 
-    def _require_own_log(self) -> None:
+    def _require_no_foreign_log_files(self) -> None:
         """Refuse a log directory with another program's files: initialization would delete them."""
         try:
-            found = self._disk.listdir(self.raft_path) if self._disk.exists(self.raft_path) else []
+            names = self._disk.listdir(self.raft_path) if self._disk.exists(self.raft_path) else []
         except OSError as error:  # pragma: no cover - disk error
-            raise disk_failure(self.raft_path, error) from error
-        if strange := [name for name in found if not name.endswith(LOG_SUFFIXES)]:
+            raise classify_disk_error(self.raft_path, error) from error
+        if foreign := [name for name in names if not name.endswith(LOG_SUFFIXES)]:
             raise StartRefused(
-                reason=f"{self.raft_path}/{strange[0]} is no file of a server: this folder belongs "
+                reason=f"{self.raft_path}/{foreign[0]} is no file of a server: this folder belongs "
                 "to something else; choose another --data-dir"
             )
 
-    def _require_cluster(self, found: int, wanted: int) -> None:
-        if found != wanted:
+    def _require_cluster(self, actual: int, expected: int) -> None:
+        if actual != expected:
             raise StartRefused(
-                reason=f"the data directory {self.path} belongs to cluster {found:x}, not to "
-                f"{wanted:x}; use another --data-dir or move this one away"
+                reason=f"the data directory {self.path} belongs to cluster {actual:x}, not to "
+                f"{expected:x}; use another --data-dir or move this one away"
             )
 
     def _read(self, path: str) -> bytes | None:
@@ -301,27 +303,27 @@ class DataDir:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise disk_failure(path, error) from error
+            raise classify_disk_error(path, error) from error
 
     def _replace(self, path: str, data: bytes) -> None:
         try:
             replace_file(self._disk, path, data)
         except OSError as error:
-            raise disk_failure(path, error) from error
+            raise classify_disk_error(path, error) from error
 
 
-def _check(document: dict[str, Any]) -> str:
+def _document_checksum(document: dict[str, Any]) -> str:
     """Return the CRC-32 of all fields of a state file except its ``check`` field."""
     content = {key: value for key, value in document.items() if key != "check"}
     return f"{crc32(json.dumps(content, sort_keys=True).encode()):08x}"
 
 
-def _text(document: dict[str, Any]) -> bytes:
+def _encode_document(document: dict[str, Any]) -> bytes:
     return (json.dumps(document, indent=2, sort_keys=True) + "\n").encode()
 
 
 # --- checksummed binary files: magic, version, length, checksum, body -----------------------------
-def load_sealed(disk: Disk, path: str, magic: bytes, version: int) -> bytes | None:
+def load_checksummed(disk: Disk, path: str, magic: bytes, version: int) -> bytes | None:
     """Verify a file written by ``store_checksummed`` and return its body; ``None`` if it is absent.
 
     Raises CorruptFile if any byte differs from what was stored, NewerFormat if the file is intact
@@ -332,29 +334,29 @@ def load_sealed(disk: Disk, path: str, magic: bytes, version: int) -> bytes | No
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise disk_failure(path, error) from error
+        raise classify_disk_error(path, error) from error
     if len(data) < _HEADER.size:
         raise CorruptFile(path=path, detail="the file is too short for its header")
-    found_magic, found, length, checksum = _HEADER.unpack_from(data)
+    stored_magic, stored_version, length, checksum = _HEADER.unpack_from(data)
     body = data[_HEADER.size :]
-    checked = _CHECKED.pack(found_magic, found, length)
+    checked = _CHECKSUMMED_FIELDS.pack(stored_magic, stored_version, length)
     if length != len(body) or checksum != crc32(body, crc32(checked)):
         raise CorruptFile(path=path, detail="length or checksum is wrong")
-    if found_magic != magic:
+    if stored_magic != magic:
         raise CorruptFile(path=path, detail="the file is of another kind")
-    if found > version:
-        raise NewerFormat(path=path, found=found, supported=version)
+    if stored_version > version:
+        raise NewerFormat(path=path, found=stored_version, supported=version)
     return body
 
 
-def store_sealed(disk: Disk, path: str, magic: bytes, version: int, body: bytes) -> None:
+def store_checksummed(disk: Disk, path: str, magic: bytes, version: int, body: bytes) -> None:
     """Atomically and durably replace ``path`` with ``body`` and a header that has its checksum.
 
     After a crash the file has either the old or the new content. Raises DiskFailed.
     """
-    checked = _CHECKED.pack(magic, version, len(body))
+    checked = _CHECKSUMMED_FIELDS.pack(magic, version, len(body))
     header = _HEADER.pack(magic, version, len(body), crc32(body, crc32(checked)))
     try:
         replace_file(disk, path, header + body)
     except OSError as error:
-        raise disk_failure(path, error) from error
+        raise classify_disk_error(path, error) from error

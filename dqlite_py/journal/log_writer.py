@@ -6,28 +6,28 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken, disk_failure
-from dqlite_py.journal.recovery import Recovered, Segment, segment_path
+from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken, classify_disk_error
+from dqlite_py.journal.recovery import LogSegment, RecoveredLog, segment_path
 from dqlite_py.journal.segment import (
-    DATA_START,
-    Placement,
+    FIRST_BATCH_OFFSET,
+    EntryLocation,
     SegmentHeader,
-    batch_bytes_at_most,
+    checksum_seed,
     encode_batch,
-    seed_of,
+    max_batch_bytes,
 )
-from dqlite_py.journal.spares import SparePool, write_zeros
+from dqlite_py.journal.spares import SpareSegmentPool, write_zeros
 from dqlite_py.raft import Entry, HardState
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 # Entries never use the last 1/256 of a segment. When no new segment can be created, that space
 # still takes the commit index, which a checkpoint needs before it can compact the log.
-_STATE_SHARE: Final = 256
+_HARD_STATE_SPACE_DIVISOR: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
-class StorageLimits:
+class LogStorageLimits:
     """Size settings of the Raft log, in bytes.
 
     ``first_segment_bytes`` is the length of a segment that is created on demand because no spare is
@@ -38,7 +38,7 @@ class StorageLimits:
 
     segment_bytes: int = 16 << 20
     first_segment_bytes: int = 1 << 20
-    step_bytes: int = 1 << 20
+    zeroing_step_bytes: int = 1 << 20
     cache_bytes: int = 4 << 20
     reserve_bytes: int = 32 << 20
 
@@ -55,18 +55,18 @@ class AppendBatch(NamedTuple):
     must_sync: bool = True
 
 
-class WriteResult(NamedTuple):
+class LogWriteResult(NamedTuple):
     """The result of a log write. Pass the results to ``RaftStorage.publish`` in write order.
 
     ``started_segment`` is true if the write started a segment. If nothing had to be written,
     ``written_bytes`` is 0 and ``synced`` is false.
     """
 
-    segment: Segment
+    segment: LogSegment
     entries: Sequence[Entry]
-    placements: Sequence[Placement]
+    locations: Sequence[EntryLocation]
     hard_state: HardState | None
-    new_segment: bool
+    started_segment: bool
     written_bytes: int
     synced: bool
 
@@ -83,23 +83,28 @@ class LogWriter:
     """
 
     def __init__(
-        self, disk: Disk, directory: str, limits: StorageLimits, spares: SparePool, found: Recovered
+        self,
+        disk: Disk,
+        directory: str,
+        limits: LogStorageLimits,
+        spares: SpareSegmentPool,
+        recovered: RecoveredLog,
     ) -> None:
-        segments = found.segments
+        segments = recovered.segments
         self._disk = disk
         self._directory = directory
         self._limits = limits
         self._spares = spares
         self._segments = list(segments)
-        self._seed = seed_of(segments[-1].header.sequence) if segments else 0
-        self._end = found.end
-        self._last_index, self._last_term = found.index.last, found.index.last_term
-        self._hard_state = found.hard_state
-        self._unwritten: HardState | None = None
+        self._seed = checksum_seed(segments[-1].header.sequence) if segments else 0
+        self._end = recovered.end_offset
+        self._last_index, self._last_term = recovered.index.last, recovered.index.last_term
+        self._hard_state = recovered.hard_state
+        self._pending_hard_state: HardState | None = None
         self._ends_with_entries = bool(segments)
-        self._failed: DiskFailed | None = None
+        self._failure: DiskFailed | None = None
         self._torn_end = 0  # a failed write may have left bytes from ``_end`` up to this offset
-        self._void: list[str] = []  # files whose removal is not durable yet
+        self._obsolete_paths: list[str] = []  # files whose removal is not durable yet
         self.bytes_written = 0  # total for ``write`` calls
 
     @property
@@ -112,46 +117,50 @@ class LogWriter:
         unused_bytes = max(0, self._segments[-1].header.length - self._end)
         return max(0, 2 * self._limits.segment_bytes - unused_bytes - self._spares.allocated_bytes)
 
-    def write(self, batches: Sequence[AppendBatch]) -> WriteResult:
+    def write(self, batches: Sequence[AppendBatch]) -> LogWriteResult:
         """Append all ``batches`` in one write, which is durable on return.
 
         If only the commit index changed, nothing is written until the next call that has to write.
         Losing a commit index in a crash is harmless, and this way every batch on disk was synced
         before the next one was written.
         """
-        if self._failed is not None:
-            raise self._failed
+        if self._failure is not None:
+            raise self._failure
         entries: list[Entry] = []
-        must_write, unwritten = False, self._unwritten
+        must_write, unwritten = False, self._pending_hard_state
         for batch in batches:
             entries += batch.entries
             must_write = must_write or batch.must_sync
             if batch.hard_state is not None:
-                self._unwritten = _merge(self._unwritten or self._hard_state, batch.hard_state)
+                self._pending_hard_state = _merge_hard_states(
+                    self._pending_hard_state or self._hard_state, batch.hard_state
+                )
         if not entries and not must_write:
-            return WriteResult(self._segments[-1], (), (), self._unwritten, False, 0, False)
+            return LogWriteResult(
+                self._segments[-1], (), (), self._pending_hard_state, False, 0, False
+            )
         try:
-            result = self._append(entries, self._unwritten)
+            result = self._append(entries, self._pending_hard_state)
         except DiskFull:
             # The new commit index may cover entries that were not written.
-            self._unwritten = unwritten
+            self._pending_hard_state = unwritten
             raise
         self.bytes_written += result.written_bytes
         return result
 
-    def store_hard_state(self, hard_state: HardState) -> WriteResult:
+    def store_hard_state(self, hard_state: HardState) -> LogWriteResult:
         """Durably append ``hard_state``. The stored term and commit index never decrease."""
         return self.write((AppendBatch(hard_state=hard_state),))
 
-    def store_commit(self, commit: int) -> WriteResult:
+    def store_commit(self, commit: int) -> LogWriteResult:
         """Durably store the commit index ``commit``, unless the stored one is already as high."""
         self._require_healthy()
         if commit <= self._hard_state.commit:
-            return WriteResult(self._segments[-1], (), (), None, False, 0, False)
-        current = self._unwritten or self._hard_state
+            return LogWriteResult(self._segments[-1], (), (), None, False, 0, False)
+        current = self._pending_hard_state or self._hard_state
         return self.store_hard_state(HardState(current.term, current.vote, commit))
 
-    def drop_below(self, index: int) -> tuple[list[int], str | None]:
+    def drop_segments_through(self, index: int) -> tuple[list[int], str | None]:
         """Remove the oldest segments that contain no entry after ``index``.
 
         Segments are removed oldest first with a directory sync after each, so a crash leaves no
@@ -169,7 +178,7 @@ class LogWriter:
             while len(self._segments) > 1 and self._segments[0].max_index <= index:
                 oldest = self._segments.pop(0)
                 dropped.append(oldest.header.sequence)
-                self._void.append(oldest.path)
+                self._obsolete_paths.append(oldest.path)
                 renamed = None if reusable else self._rename_for_reuse(oldest.path)
                 self._clean_up()
                 reusable = reusable or renamed
@@ -190,49 +199,51 @@ class LogWriter:
             if self._torn_end:
                 write_zeros(self._segments[-1].file, self._end, self._torn_end)
                 self._torn_end = 0
-            if self._void:
-                for path in self._void:
+            if self._obsolete_paths:
+                for path in self._obsolete_paths:
                     with suppress(FileNotFoundError):  # renamed, or removed by an earlier attempt
                         self._disk.unlink(path)
                 self._disk.sync_dir(self._directory)
-                self._void.clear()
+                self._obsolete_paths.clear()
         except OSError as error:
             raise self._fail(self._directory, error) from error
 
-    def restart_at(self, index: int, term: int) -> WriteResult:
+    def restart_at(self, index: int, term: int) -> LogWriteResult:
         """Durably start an empty log whose first entry will be ``index + 1``.
 
         The header of the new segment marks all earlier segments as obsolete before they are
         removed.
         """
         self._require_healthy()
-        current = self._unwritten or self._hard_state
+        current = self._pending_hard_state or self._hard_state
         hard_state = HardState(current.term, current.vote, max(current.commit, index))
         self._clean_up()
         result = self._begin_segment((), hard_state, restarts_at=(index, term))
         self._last_index, self._last_term = index, term
         *old, newest = self._segments
         self._segments = [newest]
-        self._void += [segment.path for segment in old]
+        self._obsolete_paths += [segment.path for segment in old]
         with suppress(DiskFull):  # the next call removes them before it does anything else
             self._clean_up()
         return result
 
     def close(self) -> None:
         """Append a final batch, which has the last commit index and proves earlier ones durable."""
-        behind = self._ends_with_entries or self._unwritten is not None
-        if behind and self._failed is None:
+        needs_final_batch = self._ends_with_entries or self._pending_hard_state is not None
+        if needs_final_batch and self._failure is None:
             with suppress(DiskFull):  # the next start then recovers as after a crash
-                self._append((), self._unwritten)
+                self._append((), self._pending_hard_state)
 
-    def _append(self, entries: Sequence[Entry], hard_state: HardState | None) -> WriteResult:
-        self._check(entries, hard_state)
-        if self._torn_end or self._void:
+    def _append(self, entries: Sequence[Entry], hard_state: HardState | None) -> LogWriteResult:
+        self._validate_append(entries, hard_state)
+        if self._torn_end or self._obsolete_paths:
             self._clean_up()
         segment = self._segments[-1]
         data, placements = encode_batch(self._seed, self._end, hard_state, entries)
         length = segment.header.length
-        if self._end + len(data) > (length - length // _STATE_SHARE if entries else length):
+        if self._end + len(data) > (
+            length - length // _HARD_STATE_SPACE_DIVISOR if entries else length
+        ):
             return self._begin_segment(entries, hard_state)
         try:
             segment.file.pwrite(data, self._end)
@@ -241,8 +252,8 @@ class LogWriter:
             self._torn_end = self._end + len(data)
             raise self._fail(segment.path, error) from error
         self._end += len(data)
-        self._note(segment, entries, hard_state)
-        return WriteResult(segment, entries, placements, hard_state, False, len(data), True)
+        self._record_append(segment, entries, hard_state)
+        return LogWriteResult(segment, entries, placements, hard_state, False, len(data), True)
 
     def _begin_segment(
         self,
@@ -250,19 +261,19 @@ class LogWriter:
         hard_state: HardState | None,
         *,
         restarts_at: tuple[int, int] | None = None,
-    ) -> WriteResult:
+    ) -> LogWriteResult:
         """Write the header and first batch into a spare, sync it, then rename it to a segment."""
         repeated = hard_state or self._hard_state
-        needed = DATA_START + batch_bytes_at_most(entries)
-        needed += needed // (_STATE_SHARE - 1)
+        needed = FIRST_BATCH_OFFSET + max_batch_bytes(entries)
+        needed += needed // (_HARD_STATE_SPACE_DIVISOR - 1)
         spare = self._spares.take((needed + 511) & ~511, self._limits.first_segment_bytes)
         before = self._segments[-1].header.sequence if self._segments else 0
         last_index, last_term = restarts_at or (self._last_index, self._last_term)
         header = SegmentHeader(
             before + 1, last_index + 1, last_term, self._end, spare.length, restarts_at is not None
         )
-        seed = seed_of(before + 1)
-        data, placements = encode_batch(seed, DATA_START, repeated, entries)
+        seed = checksum_seed(before + 1)
+        data, placements = encode_batch(seed, FIRST_BATCH_OFFSET, repeated, entries)
         path = segment_path(self._directory, before + 1)
         try:
             spare.file.pwrite(header.encode() + data, 0)
@@ -271,22 +282,22 @@ class LogWriter:
             self._disk.sync_dir(self._directory)
         except OSError as error:
             spare.file.close()
-            self._void += [spare.path, path]  # the rename may or may not have happened
+            self._obsolete_paths += [spare.path, path]  # the rename may or may not have happened
             raise self._fail(path, error) from error
-        segment = Segment(header, path, spare.file)
+        segment = LogSegment(header, path, spare.file)
         self._segments.append(segment)
         self._seed = seed
-        self._end = DATA_START + len(data)
-        self._note(segment, entries, repeated)
-        written = DATA_START + len(data)
-        return WriteResult(segment, entries, placements, repeated, True, written, True)
+        self._end = FIRST_BATCH_OFFSET + len(data)
+        self._record_append(segment, entries, repeated)
+        written = FIRST_BATCH_OFFSET + len(data)
+        return LogWriteResult(segment, entries, placements, repeated, True, written, True)
 
-    def _note(
-        self, segment: Segment, entries: Sequence[Entry], hard_state: HardState | None
+    def _record_append(
+        self, segment: LogSegment, entries: Sequence[Entry], hard_state: HardState | None
     ) -> None:
         if hard_state is not None:
             self._hard_state = hard_state
-            self._unwritten = None
+            self._pending_hard_state = None
         self._ends_with_entries = bool(entries)
         if entries:
             last = entries[-1]
@@ -295,7 +306,7 @@ class LogWriter:
             for entry in entries:
                 segment.max_index = max(segment.max_index, entry.index)
 
-    def _check(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
+    def _validate_append(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
         """Raise InvariantBroken for a gap, a replaced committed entry or too high a commit."""
         last = self._last_index
         commit = self._hard_state.commit
@@ -309,17 +320,17 @@ class LogWriter:
             raise InvariantBroken(detail=f"commit index {hard_state.commit} beyond entry {last}")
 
     def _require_healthy(self) -> None:
-        if self._failed is not None:
-            raise self._failed
+        if self._failure is not None:
+            raise self._failure
 
     def _fail(self, path: str, error: OSError) -> DiskFailed:
-        failure = disk_failure(path, error)
+        failure = classify_disk_error(path, error)
         if not isinstance(failure, DiskFull):
-            self._failed = failure
+            self._failure = failure
         return failure
 
 
-def _merge(current: HardState, new: HardState) -> HardState:
+def _merge_hard_states(current: HardState, new: HardState) -> HardState:
     """Return ``new``, without lowering the term or commit index or dropping a vote already cast."""
     commit = max(current.commit, new.commit)
     if new.term < current.term or (new.term == current.term and new.vote == 0):

@@ -7,7 +7,7 @@ from typing import Final
 import msgpack
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import MANIFEST_FILE, load_sealed, store_sealed
+from dqlite_py.journal.datadir import MANIFEST_FILE, load_checksummed, store_checksummed
 from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
@@ -17,7 +17,7 @@ _MAGIC: Final = b"DQPM"
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class LogManifest:
     """The member's state at ``index``, the last entry that was compacted out of the log.
 
     ``generation`` names the directory of the database files. ``payload`` holds the members and the
@@ -33,13 +33,13 @@ class Manifest:
     payload: bytes = b""
 
 
-def load(disk: Disk, directory: str) -> Manifest | None:
+def load(disk: Disk, directory: str) -> LogManifest | None:
     """Return the manifest in ``directory``, or ``None`` if none was ever stored.
 
     Raises CorruptFile, NewerFormat or DiskFailed.
     """
     path = f"{directory}/{MANIFEST_FILE}"
-    body = load_sealed(disk, path, _MAGIC, VERSION)
+    body = load_checksummed(disk, path, _MAGIC, VERSION)
     if body is None:
         return None
     try:
@@ -48,10 +48,10 @@ def load(disk: Disk, directory: str) -> Manifest | None:
     except (ValueError, TypeError) as error:
         raise CorruptFile(path=path, detail="the content is not a manifest") from error
     conf_state = ConfState(voters, outgoing, learners, learners_next, auto_leave)
-    return Manifest(generation, index, term, conf_state, payload)
+    return LogManifest(generation, index, term, conf_state, payload)
 
 
-def store(disk: Disk, directory: str, manifest: Manifest) -> None:
+def store(disk: Disk, directory: str, manifest: LogManifest) -> None:
     """Atomically and durably replace the manifest in ``directory``.
 
     The database files and base indexes that the manifest refers to must already be durable. Compact
@@ -59,4 +59,4 @@ def store(disk: Disk, directory: str, manifest: Manifest) -> None:
     """
     start = manifest.index, manifest.term, manifest.conf_state
     body = msgpack.packb((manifest.generation, *start, manifest.payload))
-    store_sealed(disk, f"{directory}/{MANIFEST_FILE}", _MAGIC, VERSION, body)
+    store_checksummed(disk, f"{directory}/{MANIFEST_FILE}", _MAGIC, VERSION, body)

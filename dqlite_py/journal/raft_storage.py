@@ -5,43 +5,37 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from dqlite_py.errors import CorruptFile, DiskFailed, disk_failure
-from dqlite_py.journal.log_writer import LogWriter, StorageLimits, WriteResult
-from dqlite_py.journal.manifest import Manifest
-from dqlite_py.journal.recovery import Recovered, Segment, recover
-from dqlite_py.journal.reserve import Reserve
-from dqlite_py.journal.segment import RECORD_HEADER_BYTES, LogIndex, decode_entry, seed_of
-from dqlite_py.journal.spares import SparePool
-from dqlite_py.raft import (
-    Compacted,
-    ConfState,
-    Entry,
-    HardState,
-    Unavailable,
-)
+from dqlite_py.errors import CorruptFile, DiskFailed, classify_disk_error
+from dqlite_py.journal.log_writer import LogStorageLimits, LogWriter, LogWriteResult
+from dqlite_py.journal.manifest import LogManifest
+from dqlite_py.journal.recovery import LogSegment, RecoveredLog, recover
+from dqlite_py.journal.reserve import DiskReserve
+from dqlite_py.journal.segment import RECORD_HEADER_BYTES, LogIndex, checksum_seed, decode_entry
+from dqlite_py.journal.spares import SpareSegmentPool
+from dqlite_py.raft import ConfState, Entry, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 
 @dataclass(frozen=True, slots=True)
-class Compaction:
+class LogCompaction:
     """The result of ``RaftStorage.compact``, to be passed to ``publish_compact``."""
 
-    manifest: Manifest
-    dropped: Sequence[int]
-    reusable: str | None = None  # the new path of a dropped segment that will become a spare
+    manifest: LogManifest
+    dropped_sequences: Sequence[int]
+    reusable_path: str | None = None  # the new path of a dropped segment that will become a spare
 
 
 @dataclass(frozen=True, slots=True)
-class Installation:
+class LogReset:
     """The empty log that ``RaftStorage.install`` created, to be passed to ``publish_install``."""
 
-    manifest: Manifest
-    result: WriteResult
+    manifest: LogManifest
+    result: LogWriteResult
 
 
-class RecentEntries:
+class EntryCache:
     """A cache of the most recent contiguous log entries, limited in bytes."""
 
     _OVERHEAD_BYTES = 160  # a Python entry, its bytes object and its slot in the table
@@ -55,12 +49,12 @@ class RecentEntries:
 
     def add(self, entries: Iterable[Entry]) -> None:
         """Add entries in log order. An entry replaces the cached entries from its index on."""
-        held = self._entries
+        cached = self._entries
         for entry in entries:
             index = entry.index
             if index != self._next:
-                self._cut_to(index)
-            held[index] = entry
+                self._truncate_at(index)
+            cached[index] = entry
             self._next = index + 1
             self._bytes += len(entry.data) + self._OVERHEAD_BYTES
         while self._bytes > self._limit_bytes and self._first < self._next:
@@ -82,7 +76,7 @@ class RecentEntries:
         """Return the entry at ``index``, or ``None`` if it is not cached."""
         return self._entries.get(index)
 
-    def _cut_to(self, index: int) -> None:
+    def _truncate_at(self, index: int) -> None:
         if not self._first <= index <= self._next:
             self.clear()
         while self._next > index and self._next > self._first:
@@ -107,34 +101,34 @@ class RaftStorage:
 
     def __init__(
         self,
-        manifest: Manifest,
-        limits: StorageLimits,
-        found: Recovered,
+        manifest: LogManifest,
+        limits: LogStorageLimits,
+        recovered: RecoveredLog,
         writer: LogWriter,
-        spares: SparePool,
-        reserve: Reserve,
+        spares: SpareSegmentPool,
+        reserve: DiskReserve,
     ) -> None:
         self._manifest = manifest
-        self._index = found.index
-        self._hard_state = found.hard_state
-        self._readers = {segment.header.sequence: segment for segment in found.segments}
-        self._recent = RecentEntries(limits.cache_bytes)
+        self._index = recovered.index
+        self._hard_state = recovered.hard_state
+        self._readers = {segment.header.sequence: segment for segment in recovered.segments}
+        self._cache = EntryCache(limits.cache_bytes)
         self._writer = writer
         self._spares = spares
         self.reserve = reserve
-        self.torn_bytes = found.torn_bytes
+        self.torn_tail_bytes = recovered.torn_tail_bytes
         self.write = writer.write
         self.store_hard_state = writer.store_hard_state
         self.store_commit = writer.store_commit
-        self.prepare, self.has_spare = spares.prepare, spares.has_spare
+        self.prepare_spare, self.has_spare = spares.prepare, spares.has_spare
 
     @classmethod
     def open(
         cls,
         disk: Disk,
         directory: str,
-        manifest: Manifest,
-        limits: StorageLimits | None = None,
+        manifest: LogManifest,
+        limits: LogStorageLimits | None = None,
         *,
         create: bool = True,
     ) -> RaftStorage:
@@ -150,39 +144,41 @@ class RaftStorage:
         Raises CorruptFile (DamagedTail if only the last batch is affected), NewerFormat or
         DiskFailed, and leaves the files unchanged in these cases.
         """
-        limits = limits or StorageLimits()
-        reserve = Reserve(disk, directory, limits.reserve_bytes)
+        limits = limits or LogStorageLimits()
+        reserve = DiskReserve(disk, directory, limits.reserve_bytes)
         try:
             disk.mkdir(directory)
-            found = recover(reserve.disk, directory)
+            recovered = recover(reserve.disk, directory)
         except OSError as error:
-            raise disk_failure(directory, error) from error
-        if found is None and not create:
+            raise classify_disk_error(directory, error) from error
+        if recovered is None and not create:
             raise CorruptFile(path=directory, detail="the log's segments are missing")
         try:
-            keep = found is not None and _continues(directory, found, manifest)
+            keep = recovered is not None and _continues_manifest(directory, recovered, manifest)
         except CorruptFile:
-            for segment in found.segments if found else ():
+            for segment in recovered.segments if recovered else ():
                 segment.file.close()
             raise
-        if found is None:
-            found = Recovered([], LogIndex(0, 0), HardState(), 0, 0)
-        spares = SparePool(disk, reserve, directory, limits.segment_bytes, limits.step_bytes)
-        if found.spare_path is not None:
-            spares.reuse(found.spare_path)
-        writer = LogWriter(reserve.disk, directory, limits, spares, found)
-        storage = cls(manifest, limits, found, writer, spares, reserve)
+        if recovered is None:
+            recovered = RecoveredLog([], LogIndex(0, 0), HardState(), 0, 0)
+        spares = SpareSegmentPool(
+            disk, reserve, directory, limits.segment_bytes, limits.zeroing_step_bytes
+        )
+        if recovered.spare_path is not None:
+            spares.reuse(recovered.spare_path)
+        writer = LogWriter(reserve.disk, directory, limits, spares, recovered)
+        storage = cls(manifest, limits, recovered, writer, spares, reserve)
         if keep:
-            storage._accept()
+            storage._start_after_manifest()
         else:
             storage.publish_install(storage.install(manifest))()
         return storage
 
-    def _accept(self) -> None:
+    def _start_after_manifest(self) -> None:
         """Drop the entries that the manifest covers, and treat them as committed."""
-        manifest, found = self._manifest, self._hard_state
+        manifest, state = self._manifest, self._hard_state
         self._index.drop_prefix(manifest.index, manifest.term)
-        self._hard_state = HardState(found.term, found.vote, max(found.commit, manifest.index))
+        self._hard_state = HardState(state.term, state.vote, max(state.commit, manifest.index))
 
     @property
     def bytes_written(self) -> int:
@@ -221,47 +217,47 @@ class RaftStorage:
         LogCompacted, EntryUnavailable, CorruptFile or DiskFailed.
         """
         if lo <= self._index.start:
-            raise Compacted(f"index {lo}")
+            raise LogCompacted(f"index {lo}")
         if hi > self._index.last + 1:
-            raise Unavailable(f"index {hi - 1}")
-        found: list[Entry] = []
+            raise EntryUnavailable(f"index {hi - 1}")
+        entries: list[Entry] = []
         total = 0
-        get = self._recent.get
+        get = self._cache.get
         for index in range(lo, hi):
-            if total + self._index.stored_bytes(index) * 255 // 256 > max_bytes and found:
+            if total + self._index.stored_bytes(index) * 255 // 256 > max_bytes and entries:
                 break
             entry = get(index) or self._read(index)
             total += len(entry.data) + ENTRY_OVERHEAD_BYTES
-            if total > max_bytes and found:
+            if total > max_bytes and entries:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
-    def tail_start(self, end: int, entries_max: int, bytes_max: int) -> int:
+    def retained_tail_start(self, end: int, max_entries: int, max_bytes: int) -> int:
         """Return the lowest index whose following entries, up to ``end``, fit both limits."""
         index, size = end, 0
-        lowest = max(self._index.start, end - entries_max)
+        lowest = max(self._index.start, end - max_entries)
         while index > lowest:
             size += self._index.stored_bytes(index)
-            if size > bytes_max:
+            if size > max_bytes:
                 break
             index -= 1
         return index
 
     # --- worker thread ----------------------------------------------------------------------------
-    def compact(self, manifest: Manifest) -> Compaction:
+    def compact(self, manifest: LogManifest) -> LogCompaction:
         """Remove the segments that have no entry after ``manifest.index``. Worker thread only.
 
         ``manifest`` must already be stored. Raises DiskFailed.
         """
-        return Compaction(manifest, *self._writer.drop_below(manifest.index))
+        return LogCompaction(manifest, *self._writer.drop_segments_through(manifest.index))
 
-    def install(self, manifest: Manifest) -> Installation:
+    def install(self, manifest: LogManifest) -> LogReset:
         """Durably start an empty log after ``manifest``, keeping the term and vote.
 
         Worker thread only. ``manifest`` must already be stored. Raises DiskFailed.
         """
-        return Installation(manifest, self._writer.restart_at(manifest.index, manifest.term))
+        return LogReset(manifest, self._writer.restart_at(manifest.index, manifest.term))
 
     def close(self) -> None:
         """Store the commit index and close all files. Worker thread only; raises DiskFailed."""
@@ -274,18 +270,18 @@ class RaftStorage:
             self._readers.clear()
 
     # --- event loop: publishing the worker's results ----------------------------------------------
-    def publish(self, result: WriteResult) -> None:
+    def publish(self, result: LogWriteResult) -> None:
         """Make written entries readable. Call it before reporting them as stable to the core."""
-        if result.new_segment:
+        if result.started_segment:
             self._readers[result.segment.header.sequence] = result.segment
         sequence = result.segment.header.sequence
-        for placement in result.placements:
-            self._index.place(sequence, placement)
-        self._recent.add(result.entries)
+        for placement in result.locations:
+            self._index.add_entry(sequence, placement)
+        self._cache.add(result.entries)
         if result.hard_state is not None:
             self._hard_state = result.hard_state
 
-    def publish_compact(self, compaction: Compaction) -> Callable[[], None]:
+    def publish_compact(self, compaction: LogCompaction) -> Callable[[], None]:
         """Drop compacted entries from the index, and return a function that closes their files.
 
         Run that function on a worker thread. The files are already unlinked, so closing them frees
@@ -293,23 +289,26 @@ class RaftStorage:
         """
         manifest = compaction.manifest
         self._index.drop_prefix(manifest.index, manifest.term)
-        self._recent.drop_prefix(manifest.index)
+        self._cache.drop_prefix(manifest.index)
         self._manifest = manifest
         # Only now is it certain that no entry is read from that file.
-        if compaction.reusable is not None:
-            self._spares.reuse(compaction.reusable)
-        return partial(_close, [self._readers.pop(sequence) for sequence in compaction.dropped])
+        if compaction.reusable_path is not None:
+            self._spares.reuse(compaction.reusable_path)
+        return partial(
+            _close_segments,
+            [self._readers.pop(sequence) for sequence in compaction.dropped_sequences],
+        )
 
-    def publish_install(self, installation: Installation) -> Callable[[], None]:
+    def publish_install(self, installation: LogReset) -> Callable[[], None]:
         """Switch to the new log, and return a function that closes the old files on a worker."""
         manifest, result = installation.manifest, installation.result
         old = list(self._readers.values())
         self._readers.clear()
-        self._recent.clear()
+        self._cache.clear()
         self._index = LogIndex(manifest.index, manifest.term)
         self._manifest = manifest
         self.publish(result)
-        return partial(_close, old)
+        return partial(_close_segments, old)
 
     def _read(self, index: int) -> Entry:
         sequence, placement = self._index.locate(index)
@@ -321,23 +320,23 @@ class RaftStorage:
             raise DiskFailed(path=segment.path, detail=str(error)) from error
         entry = None
         if len(data) == length:
-            entry = decode_entry(data, placement.offset, seed_of(sequence), placement)
+            entry = decode_entry(data, placement.offset, checksum_seed(sequence), placement)
         if entry is None:
             raise CorruptFile(path=segment.path, detail=f"entry {index} is damaged")
         return entry
 
 
-def _close(segments: Iterable[Segment]) -> None:
+def _close_segments(segments: Iterable[LogSegment]) -> None:
     for segment in segments:
         segment.file.close()
 
 
-def _continues(directory: str, found: Recovered, manifest: Manifest) -> bool:
+def _continues_manifest(directory: str, recovered: RecoveredLog, manifest: LogManifest) -> bool:
     """Return True if the recovered log continues from ``manifest``, False if it must be restarted.
 
     Raises CorruptFile if committed entries are missing or contradict the manifest.
     """
-    index, commit = found.index, found.hard_state.commit
+    index, commit = recovered.index, recovered.hard_state.commit
     if commit > index.last:
         raise CorruptFile(
             path=directory,

@@ -18,14 +18,14 @@ from dqlite_py.errors import CorruptFile, DamagedTail
 from dqlite_py.journal.reserve import RESERVE_PREFIX
 from dqlite_py.journal.segment import (
     BATCH_MAGIC,
-    DATA_START,
+    FIRST_BATCH_OFFSET,
     SECTOR_BYTES,
     LogIndex,
     SegmentHeader,
     batch_length_at,
+    checksum_seed,
     decode_batch,
     decode_header,
-    seed_of,
 )
 from dqlite_py.raft import HardState
 from dqlite_py.records import dataclass
@@ -40,7 +40,7 @@ _WRITE_BYTES: Final = 64 << 10
 
 
 @dataclass(slots=True)
-class Segment:
+class LogSegment:
     """An open log segment file. ``max_index`` is the highest entry index ever written to it."""
 
     header: SegmentHeader
@@ -50,14 +50,14 @@ class Segment:
 
 
 @dataclass(slots=True)
-class Recovered:
+class RecoveredLog:
     """The log as read at startup. The next batch goes to ``end_offset`` in the last segment."""
 
-    segments: list[Segment]
+    segments: list[LogSegment]
     index: LogIndex
     hard_state: HardState
-    end: int
-    torn_bytes: int
+    end_offset: int
+    torn_tail_bytes: int
     # A spare segment left by the previous process; its content is arbitrary.
     spare_path: str | None = None
 
@@ -67,7 +67,7 @@ def segment_path(directory: str, sequence: int) -> str:
     return f"{directory}/{sequence:016x}{_SEGMENT_SUFFIX}"
 
 
-def recover(disk: Disk, directory: str) -> Recovered | None:
+def recover(disk: Disk, directory: str) -> RecoveredLog | None:
     """Read the log in ``directory``; return ``None`` if there is no segment.
 
     A torn tail is erased and unfinished files are removed. The reserve and the largest spare are
@@ -79,10 +79,10 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
     """
     names = disk.listdir(directory)
     headers = [_read_header(disk, directory, name) for name in names if _is_segment(name)]
-    start = max((i for i, header in enumerate(headers) if header.restarts), default=0)
+    start = max((i for i, header in enumerate(headers) if header.restarts_log), default=0)
     live = headers[start:]
     _require_contiguous(directory, live)
-    found = _scan(disk, directory, live) if live else None
+    recovered = _scan(disk, directory, live) if live else None
     if start:
         # The restarting segment must be durable before older ones are removed.
         disk.sync_dir(directory)
@@ -91,15 +91,15 @@ def recover(disk: Disk, directory: str) -> Recovered | None:
         for name in names
         if name.endswith(SPARE_SUFFIX) and not name.startswith(RESERVE_PREFIX)
     ]
-    if found is not None and unfinished:
-        found.spare_path = max(unfinished, key=lambda path: _size_bytes(disk, path))
-        unfinished.remove(found.spare_path)
+    if recovered is not None and unfinished:
+        recovered.spare_path = max(unfinished, key=lambda path: _size_bytes(disk, path))
+        unfinished.remove(recovered.spare_path)
     for path in unfinished:
         disk.unlink(path)
     for header in headers[:start]:
         disk.unlink(segment_path(directory, header.sequence))
     disk.sync_dir(directory)
-    return found
+    return recovered
 
 
 def _size_bytes(disk: Disk, path: str) -> int:
@@ -115,7 +115,7 @@ def _read_header(disk: Disk, directory: str, name: str) -> SegmentHeader:
     path = f"{directory}/{name}"
     file = disk.open(path)
     try:
-        header = decode_header(path, file.pread(DATA_START, 0))
+        header = decode_header(path, file.pread(FIRST_BATCH_OFFSET, 0))
         if segment_path(directory, header.sequence) != path:
             raise CorruptFile(path=path, detail="the name and the header disagree")
         if file.size() != header.length:
@@ -134,13 +134,13 @@ def _require_contiguous(directory: str, headers: list[SegmentHeader]) -> None:
             raise CorruptFile(path=path, detail="the segment is missing")
 
 
-def _scan(disk: Disk, directory: str, headers: list[SegmentHeader]) -> Recovered:
+def _scan(disk: Disk, directory: str, headers: list[SegmentHeader]) -> RecoveredLog:
     index = LogIndex(headers[0].first_index - 1, headers[0].previous_term)
-    state = Recovered([], index, HardState(), DATA_START, 0)
+    state = RecoveredLog([], index, HardState(), FIRST_BATCH_OFFSET, 0)
     try:
         for header, following in zip(headers, [*headers[1:], None], strict=True):
             path = segment_path(directory, header.sequence)
-            segment = Segment(header, path, disk.open(path))
+            segment = LogSegment(header, path, disk.open(path))
             state.segments.append(segment)
             _scan_segment(state, segment, following)
     except Exception:
@@ -150,28 +150,30 @@ def _scan(disk: Disk, directory: str, headers: list[SegmentHeader]) -> Recovered
     return state
 
 
-def _scan_segment(state: Recovered, segment: Segment, following: SegmentHeader | None) -> None:
+def _scan_segment(
+    state: RecoveredLog, segment: LogSegment, following: SegmentHeader | None
+) -> None:
     """Add all batches of ``segment`` to ``state``. Only the newest segment may have a torn tail."""
     path, header = segment.path, segment.header
     data = segment.file.pread(header.length, 0)
     last_batch, at, newest = _read_batches(state, segment, data)
     used = len(data.rstrip(b"\0"))
-    if at == DATA_START:
+    if at == FIRST_BATCH_OFFSET:
         # The first batch is durable before the file gets its name.
         raise CorruptFile(path=path, detail="the first batch is damaged")
     if following is None:
         if newest < state.index.start:
             raise CorruptFile(path=path, detail="entries are missing before the log's start")
-        state.end = at
+        state.end_offset = at
         if used > at:
-            judge_tail(path, data, seed_of(header.sequence), at, used)
-            state.torn_bytes = used - at
+            require_torn_tail(path, data, checksum_seed(header.sequence), at, used)
+            state.torn_tail_bytes = used - at
         _rewrite_tail(segment, data, last_batch, at)
-    elif at != following.previous_end or used > at:
+    elif at != following.previous_segment_end or used > at:
         raise CorruptFile(path=path, detail=f"damage at {at}, below the sync watermark")
 
 
-def _rewrite_tail(segment: Segment, data: bytes, start: int, end: int) -> None:
+def _rewrite_tail(segment: LogSegment, data: bytes, start: int, end: int) -> None:
     """Rewrite the last batch, ``data[start:end]``, zero the rest of the segment, and sync.
 
     The batch is overwritten with the same bytes, so a crash during this call cannot damage it, and
@@ -185,32 +187,32 @@ def _rewrite_tail(segment: Segment, data: bytes, start: int, end: int) -> None:
     segment.file.fdatasync()
 
 
-def _read_batches(state: Recovered, segment: Segment, data: bytes) -> tuple[int, int, int]:
+def _read_batches(state: RecoveredLog, segment: LogSegment, data: bytes) -> tuple[int, int, int]:
     """Index the valid batches of a segment.
 
     Returns the start and end offsets of the last valid batch, and the index of the last entry.
     """
-    seed = seed_of(segment.header.sequence)
-    start = at = DATA_START
+    seed = checksum_seed(segment.header.sequence)
+    start = at = FIRST_BATCH_OFFSET
     newest = state.index.last
     while (batch := decode_batch(data, seed, at)) is not None:
         if batch.hard_state is not None:
             state.hard_state = batch.hard_state
-        elif at == DATA_START:
+        elif at == FIRST_BATCH_OFFSET:
             raise CorruptFile(path=segment.path, detail="it does not begin with a hard state")
-        for placement in batch.placements:
+        for placement in batch.locations:
             if placement.index > state.index.last + 1:
                 raise CorruptFile(
                     path=segment.path, detail=f"entries before {placement.index} are missing"
                 )
-            state.index.place(segment.header.sequence, placement)
+            state.index.add_entry(segment.header.sequence, placement)
             newest = placement.index
             segment.max_index = max(segment.max_index, newest)
-        start, at = at, batch.end
+        start, at = at, batch.end_offset
     return start, at, newest
 
 
-def judge_tail(path: str, data: bytes, seed: int, at: int, used: int) -> None:
+def require_torn_tail(path: str, data: bytes, seed: int, at: int, used: int) -> None:
     """Raise an error unless the bytes in [at, used) look like one batch torn by a crash.
 
     A crash leaves some sectors of the batch unwritten, so they are zero. A completely written batch

@@ -17,20 +17,20 @@ from contextlib import closing
 from functools import partial
 from typing import Final, TypeVar
 
-from dqlite_py.errors import disk_failure
+from dqlite_py.errors import classify_disk_error
 from dqlite_py.seams import Disk, DiskFile
 
 T = TypeVar("T")
 
 RESERVE_PREFIX: Final = "reserve"  # of all file names of the reserve
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
-_STEPS: Final = 128  # the ballast is released in this many steps
-_SHARE: Final = 8  # the ballast takes no more than one eighth of a small disk
+_RELEASE_STEPS: Final = 128  # the ballast is released in this many steps
+_CAPACITY_DIVISOR: Final = 8  # the ballast takes no more than one eighth of a small disk
 _SLOTS: Final = 32
-_SLOT_BYTES_MAX: Final = 32 << 10  # enough for the manifest of 500 databases
+_MAX_SLOT_BYTES: Final = 32 << 10  # enough for the manifest of 500 databases
 
 
-class Reserve:
+class DiskReserve:
     """Disk space set aside for a full disk: a ballast file and small slot files.
 
     All methods block. Any thread may use the reserve, but only one at a time may call ``refill``.
@@ -40,26 +40,26 @@ class Reserve:
         """No file is created before ``refill``. If ``ballast_bytes`` is 0, nothing is reserved."""
         self._disk = disk
         self._directory = directory
-        self._ballast = f"{directory}/{RESERVE_PREFIX}.tmp"
+        self._ballast_path = f"{directory}/{RESERVE_PREFIX}.tmp"
         self._ballast_bytes = ballast_bytes
         numbers = range(_SLOTS if ballast_bytes else 0)
         self._slots = [f"{directory}/{RESERVE_PREFIX}-{number}.tmp" for number in numbers]
-        self.slot_bytes = min(ballast_bytes // _SLOTS, _SLOT_BYTES_MAX)
-        self.is_whole = not ballast_bytes
+        self.slot_bytes = min(ballast_bytes // _SLOTS, _MAX_SLOT_BYTES)
+        self.is_fully_allocated = not ballast_bytes
         # For the log, checkpoints and state files. Temporary files must not use it.
         self.disk: Disk = _ReservingDisk(disk, self) if ballast_bytes else disk
 
     def refill(self) -> None:
         """Allocate the reserve's missing parts as space permits. Raises DiskFull, DiskFailed."""
-        if self.is_whole:
+        if self.is_fully_allocated:
             return
-        self.is_whole = True  # set first, so that a concurrent release is not lost
+        self.is_fully_allocated = True  # set first, so that a concurrent release is not lost
         try:
             self._refill_slots()
             self._refill_ballast()
         except OSError as error:
-            self.is_whole = False
-            raise disk_failure(self._ballast, error) from error
+            self.is_fully_allocated = False
+            raise classify_disk_error(self._ballast_path, error) from error
 
     def _refill_slots(self) -> None:
         # A slot is renamed into place last, because another thread may take it at any time.
@@ -71,18 +71,20 @@ class Reserve:
 
     def _refill_ballast(self) -> None:
         capacity_bytes = self._disk.capacity_bytes(self._directory)  # 0 if it is unknown
-        wanted_bytes = min(self._ballast_bytes, capacity_bytes // _SHARE or self._ballast_bytes)
+        wanted_bytes = min(
+            self._ballast_bytes, capacity_bytes // _CAPACITY_DIVISOR or self._ballast_bytes
+        )
         try:
-            self._disk.allocate(self._ballast, wanted_bytes)
+            self._disk.allocate(self._ballast_path, wanted_bytes)
         except OSError as error:
             if error.errno in _NO_SPACE and (free_bytes := self._disk.free_bytes(self._directory)):
-                length = min(wanted_bytes, self.held_bytes() + free_bytes)
-                self._disk.allocate(self._ballast, length)
+                length = min(wanted_bytes, self.ballast_size_bytes() + free_bytes)
+                self._disk.allocate(self._ballast_path, length)
             raise
 
-    def held_bytes(self) -> int:
+    def ballast_size_bytes(self) -> int:
         """Return the current size of the ballast file. Raises OSError."""
-        return self._size_bytes(self._ballast) if self._ballast_bytes else 0
+        return self._size_bytes(self._ballast_path) if self._ballast_bytes else 0
 
     def _size_bytes(self, path: str) -> int:
         try:
@@ -91,25 +93,27 @@ class Reserve:
         except FileNotFoundError:
             return 0
 
-    def release(self) -> bool:
+    def release_ballast(self) -> bool:
         """Shrink the ballast by one step to free disk space. Return False if that is impossible."""
         try:
-            held_bytes = self.held_bytes()
+            held_bytes = self.ballast_size_bytes()
             if held_bytes:
-                self.is_whole = False
-                with closing(self._disk.open(self._ballast)) as file:
-                    file.truncate(max(0, held_bytes - max(1, self._ballast_bytes // _STEPS)))
+                self.is_fully_allocated = False
+                with closing(self._disk.open(self._ballast_path)) as file:
+                    file.truncate(
+                        max(0, held_bytes - max(1, self._ballast_bytes // _RELEASE_STEPS))
+                    )
         except OSError:
             return False  # the caller reports its original error
         return held_bytes > 0
 
-    def retrying(self, operation: Callable[[], T]) -> T:
+    def retry_on_disk_full(self, operation: Callable[[], T]) -> T:
         """Run an idempotent ``operation``; while it lacks space, release ballast and retry it."""
         while True:
             try:
                 return operation()
             except OSError as error:
-                if error.errno not in _NO_SPACE or not self.release():
+                if error.errno not in _NO_SPACE or not self.release_ballast():
                     raise
 
     def move_slot_to(self, path: str) -> bool:
@@ -125,7 +129,7 @@ class Reserve:
                 self._disk.rename(slot, path)
             except FileNotFoundError:
                 continue  # another thread has taken it
-            self.is_whole = False
+            self.is_fully_allocated = False
             self._disk.sync_dir(path.rpartition("/")[0])
             self._disk.sync_dir(self._directory)
             return True
@@ -138,13 +142,13 @@ class _ReservingDisk:
     A sync is never repeated here: after a failed one, only the caller can write the data again.
     """
 
-    def __init__(self, disk: Disk, reserve: Reserve) -> None:
+    def __init__(self, disk: Disk, reserve: DiskReserve) -> None:
         self._disk = disk
         self._reserve = reserve
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
         try:
-            file = self._reserve.retrying(partial(self._disk.open, path, create=create))
+            file = self._reserve.retry_on_disk_full(partial(self._disk.open, path, create=create))
         except OSError as error:  # a slot also helps when the file system has no inode left
             if error.errno not in _NO_SPACE or not (create and self._reserve.move_slot_to(path)):
                 raise
@@ -153,13 +157,13 @@ class _ReservingDisk:
         return _ReservingFile(self._disk, self._reserve, file, path if create else "")
 
     def rename(self, source: str, target: str) -> None:
-        self._reserve.retrying(partial(self._disk.rename, source, target))
+        self._reserve.retry_on_disk_full(partial(self._disk.rename, source, target))
 
     def mkdir(self, path: str) -> None:
-        self._reserve.retrying(partial(self._disk.mkdir, path))
+        self._reserve.retry_on_disk_full(partial(self._disk.mkdir, path))
 
     def allocate(self, path: str, length: int) -> None:
-        self._reserve.retrying(partial(self._disk.allocate, path, length))
+        self._reserve.retry_on_disk_full(partial(self._disk.allocate, path, length))
 
     def read(self, path: str) -> bytes:
         return self._disk.read(path)
@@ -192,7 +196,7 @@ class _ReservingDisk:
 class _ReservingFile:
     """A ``DiskFile`` whose writes use the reserve when there is no free space."""
 
-    def __init__(self, disk: Disk, reserve: Reserve, file: DiskFile, new_path: str) -> None:
+    def __init__(self, disk: Disk, reserve: DiskReserve, file: DiskFile, new_path: str) -> None:
         """``new_path`` is set for a file that was just created, which a slot may replace."""
         self._disk = disk
         self._reserve = reserve
@@ -202,7 +206,7 @@ class _ReservingFile:
     def pwrite(self, data: bytes, offset: int) -> None:
         new_path, self._new_path = self._new_path, ""
         try:
-            self._reserve.retrying(lambda: self._file.pwrite(data, offset))
+            self._reserve.retry_on_disk_full(lambda: self._file.pwrite(data, offset))
         except OSError as error:
             fits = new_path and not offset and len(data) <= self._reserve.slot_bytes
             if error.errno not in _NO_SPACE or not (fits and self._reserve.move_slot_to(new_path)):

@@ -12,12 +12,12 @@ from typing import Final
 
 from dqlite_py.crc32 import crc32
 from dqlite_py.errors import CorruptFile, NewerFormat
-from dqlite_py.raft import Compacted, Entry, EntryKind, HardState, Unavailable
+from dqlite_py.raft import Entry, EntryKind, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.records import dataclass
 
 VERSION: Final = 1
 SECTOR_BYTES: Final = 512  # the unit that a disk writes atomically
-DATA_START: Final = SECTOR_BYTES  # the header has the first sector to itself
+FIRST_BATCH_OFFSET: Final = SECTOR_BYTES  # the header has the first sector to itself
 
 _MAGIC: Final = b"DQPYLOG\n"
 _HEADER: Final = struct.Struct("<8sIIQQQQQ")
@@ -60,13 +60,13 @@ class SegmentHeader:
     sequence: int
     first_index: int
     previous_term: int
-    previous_end: int
+    previous_segment_end: int
     length: int
-    restarts: bool = False
+    restarts_log: bool = False
 
     def encode(self) -> bytes:
         """Return the encoded header, padded to one sector."""
-        flags = _RESTARTS if self.restarts else 0
+        flags = _RESTARTS if self.restarts_log else 0
         body = _HEADER.pack(
             _MAGIC,
             VERSION,
@@ -74,19 +74,19 @@ class SegmentHeader:
             self.sequence,
             self.first_index,
             self.previous_term,
-            self.previous_end,
+            self.previous_segment_end,
             self.length,
         )
-        return (body + _CRC.pack(crc32(body))).ljust(DATA_START, b"\0")
+        return (body + _CRC.pack(crc32(body))).ljust(FIRST_BATCH_OFFSET, b"\0")
 
 
 def decode_header(path: str, data: bytes) -> SegmentHeader:
     """Decode a segment header from a file's first sector. Raises CorruptFile, NewerFormat."""
-    if len(data) < DATA_START:
+    if len(data) < FIRST_BATCH_OFFSET:
         raise CorruptFile(path=path, detail="the file is too short for its header")
     body = data[: _HEADER.size]
     (checksum,) = _CRC.unpack_from(data, _HEADER.size)
-    if checksum != crc32(body) or any(data[_HEADER.size + _CRC.size : DATA_START]):
+    if checksum != crc32(body) or any(data[_HEADER.size + _CRC.size : FIRST_BATCH_OFFSET]):
         raise CorruptFile(path=path, detail="the header's checksum is wrong")
     magic, version, flags, sequence, first, term, previous_end, length = _HEADER.unpack(body)
     if magic != _MAGIC:
@@ -94,11 +94,11 @@ def decode_header(path: str, data: bytes) -> SegmentHeader:
     if version != VERSION:
         raise NewerFormat(path=path, found=version, supported=VERSION)
     return SegmentHeader(
-        sequence, first, term, previous_end, length, restarts=bool(flags & _RESTARTS)
+        sequence, first, term, previous_end, length, restarts_log=bool(flags & _RESTARTS)
     )
 
 
-def seed_of(sequence: int) -> int:
+def checksum_seed(sequence: int) -> int:
     """Return the CRC seed of a segment. Each record's seed is this value XOR the record's offset.
 
     CRC-32 gives different results for the same bytes with different seeds, so a record that was
@@ -108,7 +108,7 @@ def seed_of(sequence: int) -> int:
 
 
 @dataclass(slots=True)
-class Placement:
+class EntryLocation:
     """The location of an entry in a segment: its record's offset and the length of its data."""
 
     index: int
@@ -119,7 +119,7 @@ class Placement:
 
 def encode_batch(
     seed: int, offset: int, hard_state: HardState | None, entries: Sequence[Entry]
-) -> tuple[bytes, list[Placement]]:
+) -> tuple[bytes, list[EntryLocation]]:
     """Encode a batch that will be written at ``offset`` in the segment with ``seed``.
 
     Returns the bytes and the location of each entry. Both ``offset`` and the length of the bytes
@@ -132,19 +132,19 @@ def encode_batch(
         at += _add_record(
             parts, seed ^ at, _HARD_STATE, 0, hard_state.term, hard_state.commit, vote
         )
-    placements = []
+    locations = []
     for entry in entries:
         size = _add_record(
             parts, seed ^ at, _ENTRY, entry.kind, entry.term, entry.index, entry.data
         )
-        placements.append(Placement(entry.index, entry.term, at, len(parts[-2])))
+        locations.append(EntryLocation(entry.index, entry.term, at, len(parts[-2])))
         at += size
     count = len(entries) + (hard_state is not None)
     body_bytes = at - offset - _BATCH.size
     checksum = crc32(_BATCH_CHECKED.pack(body_bytes, count, offset), seed ^ offset)
     parts[0] = _BATCH.pack(BATCH_MAGIC, checksum, body_bytes, count, offset)
     parts.append(_END.pack(_END_MAGIC, checksum))
-    return b"".join(parts), placements
+    return b"".join(parts), locations
 
 
 def _add_record(
@@ -173,7 +173,7 @@ def _unstuff(data: bytes) -> bytes:
     return b"".join(data[i : i + _RUN_BYTES] for i in range(0, len(data), step))
 
 
-def batch_bytes_at_most(entries: Sequence[Entry]) -> int:
+def max_batch_bytes(entries: Sequence[Entry]) -> int:
     """Return an upper bound for the encoded size of a batch with a hard state and ``entries``."""
     stored = sum(len(entry.data) + len(entry.data) // _RUN_BYTES for entry in entries)
     records = (len(entries) + 1) * (RECORD_HEADER_BYTES + 8)
@@ -194,15 +194,15 @@ def batch_length_at(data: bytes, seed: int, offset: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class DecodedBatch:
     """The hard state and entry locations of one valid batch, and the offset at which it ends."""
 
     hard_state: HardState | None
-    placements: list[Placement]
-    end: int
+    locations: list[EntryLocation]
+    end_offset: int
 
 
-def decode_batch(data: bytes, seed: int, offset: int) -> Batch | None:
+def decode_batch(data: bytes, seed: int, offset: int) -> DecodedBatch | None:
     """Verify and decode the batch at ``offset``. Return ``None`` if any byte is wrong."""
     total = batch_length_at(data, seed, offset)
     if total == 0:
@@ -213,20 +213,20 @@ def decode_batch(data: bytes, seed: int, offset: int) -> Batch | None:
         return None
     at = offset + _BATCH.size
     hard_state = None
-    placements = []
+    locations = []
     for _ in range(count):
         stored = _checked_record(data, seed, at, end - _END.size)
         if stored is None:
             return None
         tag, _, _, length, term, index, _ = _RECORD.unpack_from(data, at)
         if tag == _ENTRY:
-            placements.append(Placement(index, term, at, length))
+            locations.append(EntryLocation(index, term, at, length))
         else:
             hard_state = HardState(term, _VOTE.unpack(stored)[0], index)
         at += (_RECORD.size + length + 7) & ~7
     if at != end - _END.size:
         return None
-    return Batch(hard_state, placements, end)
+    return DecodedBatch(hard_state, locations, end)
 
 
 def _checked_record(data: bytes, seed: int, at: int, limit: int) -> bytes | None:
@@ -248,17 +248,17 @@ def _checked_record(data: bytes, seed: int, at: int, limit: int) -> bytes | None
     return stored
 
 
-def decode_entry(data: bytes, start: int, seed: int, placement: Placement) -> Entry | None:
+def decode_entry(data: bytes, start: int, seed: int, location: EntryLocation) -> Entry | None:
     """Decode the entry at ``location`` from ``data``, which was read from file offset ``start``.
 
     Returns ``None`` if the record is damaged or is not the expected entry.
     """
-    at = placement.offset - start
-    stored = _checked_record_at(data, at, seed ^ placement.offset)
+    at = location.offset - start
+    stored = _checked_record_at(data, at, seed ^ location.offset)
     if stored is None:
         return None
     tag, kind, flags, _, term, index, _ = _RECORD.unpack_from(data, at)
-    if (tag, term, index) != (_ENTRY, placement.term, placement.index):
+    if (tag, term, index) != (_ENTRY, location.term, location.index):
         return None
     return Entry(term, index, EntryKind(kind), _unstuff(stored) if flags & _STUFFED else stored)
 
@@ -300,42 +300,42 @@ class LogIndex:
         """Return the term of the entry at ``index``. Raises LogCompacted or EntryUnavailable."""
         slot = index - self.start - 1
         if slot >= len(self._terms):
-            raise Unavailable(f"index {index}")
+            raise EntryUnavailable(f"index {index}")
         if slot >= 0:
             return self._terms[slot]
         if slot == -1:
             return self.start_term
-        raise Compacted(f"index {index}")
+        raise LogCompacted(f"index {index}")
 
-    def place(self, sequence: int, placement: Placement) -> None:
+    def add_entry(self, sequence: int, location: EntryLocation) -> None:
         """Add an entry of segment ``sequence``, replacing all entries from its index on.
 
         An entry at or before ``start`` is not added, but it still removes all later entries, and
         one at ``start`` sets ``start_term``. The entry must not leave a gap.
         """
-        slot = placement.index - self.start - 1
+        slot = location.index - self.start - 1
         if slot < 0:
-            self._cut(0)
+            self._truncate(0)
             if slot == -1:
-                self.start_term = placement.term
+                self.start_term = location.term
             return
-        assert slot <= len(self._terms), (placement.index, self.last)
+        assert slot <= len(self._terms), (location.index, self.last)
         if slot < len(self._terms):
-            self._cut(slot)
-        self._terms.append(placement.term)
+            self._truncate(slot)
+        self._terms.append(location.term)
         self._segments.append(sequence)
-        self._offsets.append(placement.offset)
-        self._lengths.append(placement.stored_bytes)
+        self._offsets.append(location.offset)
+        self._lengths.append(location.stored_bytes)
 
-    def _cut(self, slot: int) -> None:
+    def _truncate(self, slot: int) -> None:
         for column in (self._terms, self._segments, self._offsets, self._lengths):
             del column[slot:]
 
-    def locate(self, index: int) -> tuple[int, Placement]:
+    def locate(self, index: int) -> tuple[int, EntryLocation]:
         """Return the segment sequence number and the location of the entry at ``index``."""
         slot = index - self.start - 1
-        placement = Placement(index, self._terms[slot], self._offsets[slot], self._lengths[slot])
-        return self._segments[slot], placement
+        location = EntryLocation(index, self._terms[slot], self._offsets[slot], self._lengths[slot])
+        return self._segments[slot], location
 
     def stored_bytes(self, index: int) -> int:
         """Return the length on disk of the data of the entry at ``index``."""

@@ -10,18 +10,18 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from dqlite_py.errors import DiskFull, disk_failure
+from dqlite_py.errors import DiskFull, classify_disk_error
 from dqlite_py.journal.recovery import SPARE_PREFIX, SPARE_SUFFIX
-from dqlite_py.journal.reserve import Reserve
+from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.segment import SECTOR_BYTES
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, DiskFile
 
-ZEROS_BYTES: Final = 64 << 10  # per write; the thread's heap retains a buffer of this size
+ZEROING_CHUNK_BYTES: Final = 64 << 10  # per write; the thread's heap retains a buffer of this size
 
 
 @dataclass(frozen=True, slots=True)
-class Spare:
+class SpareSegment:
     """A preallocated file that will become a log segment. Its first ``length`` bytes are zeroed."""
 
     path: str
@@ -29,7 +29,7 @@ class Spare:
     length: int
 
 
-class SparePool:
+class SpareSegmentPool:
     """Keeps one spare log segment ready, so that the writer does not wait for zeroing.
 
     One thread at a time may run ``prepare`` while another calls ``take``. No lock is needed:
@@ -38,15 +38,15 @@ class SparePool:
     """
 
     def __init__(
-        self, disk: Disk, reserve: Reserve, directory: str, segment_bytes: int, step_bytes: int
+        self, disk: Disk, reserve: DiskReserve, directory: str, segment_bytes: int, step_bytes: int
     ) -> None:
         self._disk = disk
         self._reserve = reserve
         self._directory = directory
         self._segment_bytes = segment_bytes
         self._step_bytes = step_bytes
-        self._ready: Spare | None = None
-        self._growing: Spare | None = None
+        self._ready: SpareSegment | None = None
+        self._in_progress: SpareSegment | None = None
         # Dropped segments that will become spares; at most two.
         self._reusable: deque[str] = deque()
         self._counts = {"now": 0, "ahead": 0, "used": 0}  # each counter is used by one thread only
@@ -60,7 +60,7 @@ class SparePool:
     @property
     def allocated_bytes(self) -> int:
         """The current length of the spare segment, even if it is not ready yet. Thread-safe."""
-        spare = self._ready or self._growing
+        spare = self._ready or self._in_progress
         return 0 if spare is None else spare.length
 
     def path_for_reuse(self) -> str | None:
@@ -81,41 +81,41 @@ class SparePool:
             return False
         path = self._directory
         try:
-            grown = self._growing = self._growing or self._begin()
+            grown = self._in_progress = self._in_progress or self._begin()
             path = grown.path
             # Blocks that the file already has need no space, so zero them first.
-            held_bytes = grown.file.size() - grown.length
-            step_bytes = min(self._step_bytes, held_bytes or self._step_bytes)
-            grown = _extended(grown, min(step_bytes, self._segment_bytes - grown.length))
+            allocated_bytes = grown.file.size() - grown.length
+            step_bytes = min(self._step_bytes, allocated_bytes or self._step_bytes)
+            grown = _extend(grown, min(step_bytes, self._segment_bytes - grown.length))
         except OSError as error:
-            failure = disk_failure(path, error)
+            failure = classify_disk_error(path, error)
             if isinstance(failure, DiskFull):
                 self._lacks_space = True
                 self._finish_early()
             raise failure from error
         if grown.length < self._segment_bytes:
-            self._growing = grown
+            self._in_progress = grown
             return True
-        self._growing = None
+        self._in_progress = None
         # Reusing a file does not show that there is free space.
-        self._lacks_space = self._lacks_space and held_bytes > 0
+        self._lacks_space = self._lacks_space and allocated_bytes > 0
         self._ready = grown
         return False
 
-    def _begin(self) -> Spare:
+    def _begin(self) -> SpareSegment:
         if not self._reusable:
             path = self._new_path("ahead")
-            return Spare(path, self._disk.open(path, create=True), 0)
+            return SpareSegment(path, self._disk.open(path, create=True), 0)
         path = self._reusable[0]
         file = self._disk.open(path)
         if file.size() > self._segment_bytes:
             file.truncate(self._segment_bytes)
         self._reusable.popleft()
-        return Spare(path, file, 0)
+        return SpareSegment(path, file, 0)
 
     def _finish_early(self) -> None:
         """Make a short spare from what was zeroed and synced before the disk became full."""
-        grown, self._growing = self._growing, None
+        grown, self._in_progress = self._in_progress, None
         if grown is None:
             return
         length = grown.length - grown.length % SECTOR_BYTES
@@ -123,11 +123,11 @@ class SparePool:
             with suppress(OSError):  # on failure it is discarded, like one that is too short
                 grown.file.truncate(length)
                 grown.file.fdatasync()
-                self._ready = Spare(grown.path, grown.file, length)
+                self._ready = SpareSegment(grown.path, grown.file, length)
                 return
         self._discard(grown)
 
-    def take(self, needed_bytes: int, otherwise_bytes: int) -> Spare:
+    def take(self, needed_bytes: int, fallback_bytes: int) -> SpareSegment:
         """Return a spare segment of at least ``needed_bytes``.
 
         If no such spare is ready, one of at least ``fallback_bytes`` is created now. Raises
@@ -138,16 +138,16 @@ class SparePool:
             self._ready = None
             return spare
         path, spare = self._directory, None
-        length = max(needed_bytes, otherwise_bytes)
+        length = max(needed_bytes, fallback_bytes)
         try:
             # Do not use up the ballast in vain.
             if self._lacks_space and self._available_bytes() < length:
                 raise DiskFull(path=path, detail=f"no space for a log segment of {length} bytes")
             path = self._new_path("now")
-            spare = Spare(path, self._reserve.disk.open(path, create=True), 0)
-            return _extended(spare, length)
+            spare = SpareSegment(path, self._reserve.disk.open(path, create=True), 0)
+            return _extend(spare, length)
         except OSError as error:
-            failure = disk_failure(path, error)
+            failure = classify_disk_error(path, error)
             if isinstance(failure, DiskFull):
                 self._lacks_space = True
                 if spare is not None:
@@ -155,9 +155,9 @@ class SparePool:
             raise failure from error
 
     def _available_bytes(self) -> int:
-        return self._disk.free_bytes(self._directory) + self._reserve.held_bytes()
+        return self._disk.free_bytes(self._directory) + self._reserve.ballast_size_bytes()
 
-    def _discard(self, spare: Spare) -> None:
+    def _discard(self, spare: SpareSegment) -> None:
         """Delete a spare that cannot be used, to free its space."""
         spare.file.close()
         with suppress(OSError):  # it holds no data, and the next start removes it
@@ -173,7 +173,7 @@ class SparePool:
         self._closed = True
         if self._ready is not None:
             self._ready.file.close()
-        self._ready = self._growing = None
+        self._ready = self._in_progress = None
 
     def _new_path(self, kind: str) -> str:
         """Return an unused path for a spare, avoiding files that an earlier process left."""
@@ -186,12 +186,12 @@ class SparePool:
 
 def write_zeros(file: DiskFile, start: int, end: int) -> None:
     """Overwrite ``[start, end)`` with zeros; durable on return. Raises OSError."""
-    zeros = bytes(min(end - start, ZEROS_BYTES))
+    zeros = bytes(min(end - start, ZEROING_CHUNK_BYTES))
     for at in range(start, end, len(zeros) or 1):
         file.pwrite(zeros[: end - at], at)
     file.fdatasync()
 
 
-def _extended(spare: Spare, more_bytes: int) -> Spare:
+def _extend(spare: SpareSegment, more_bytes: int) -> SpareSegment:
     write_zeros(spare.file, spare.length, spare.length + more_bytes)
-    return Spare(spare.path, spare.file, spare.length + more_bytes)
+    return SpareSegment(spare.path, spare.file, spare.length + more_bytes)

@@ -21,12 +21,14 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from dqlite_py.errors import disk_failure
+from dqlite_py.errors import classify_disk_error
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.seams import Disk, replace_file
 
-FORMAT: Final = 2  # the format of a data directory with these files; otherwise the same as format 1
-_HEAD: Final = struct.Struct("<4sI")
+FORMAT_VERSION: Final = (
+    2  # the format of a data directory with these files; otherwise the same as format 1
+)
+_FILE_HEADER: Final = struct.Struct("<4sI")
 _MAGIC: Final = b"DQPS"
 _BATCH: Final = struct.Struct("<IIQQI")
 _BATCH_MAGIC: Final = 0x53425144
@@ -35,14 +37,16 @@ _RUN: Final = struct.Struct("<II")
 _SLACK_BYTES: Final = 64 << 10  # outdated checksums that are tolerated before the file is rewritten
 
 
-class SumsFile:
+class ChecksumFile:
     """Loads and stores the page checksums of one database. Used only by its checkpoint thread."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
         self._paths = path, f"{path}-copy"
-        self.note = b""  # of the base's last entry, as read by ``load``
-        self.damage = ""  # how ``load`` handled damage; empty if there was none, or only a crash
+        self.entry_metadata = b""  # of the base's last entry, as read by ``load``
+        self.repair_action = (
+            ""  # how ``load`` handled damage; empty if there was none, or only a crash
+        )
         self._end = 0  # offset of the next batch; 0 if the files must be rewritten
 
     def load(self, base: BaseIndex) -> array[int] | None:
@@ -56,22 +60,24 @@ class SumsFile:
         files = [self._read(path) for path in self._paths]
         if files == [None, None]:
             return None
-        own, copy = (data or b"" for data in files)
-        content = _content(own, base)
-        whole = own[: content.end]
-        if content.sums is None or content.end < len(own):  # damaged, or torn by a crash
-            other = _content(copy, base)
-            if other.sums is not None and (content.sums is None or other.end > content.end):
-                content, whole = other, copy[: other.end]
+        primary, copy = (data or b"" for data in files)
+        content = _parse(primary, base)
+        valid = primary[: content.end]
+        if content.checksums is None or content.end < len(primary):  # damaged, or torn by a crash
+            other = _parse(copy, base)
+            if other.checksums is not None and (
+                content.checksums is None or other.end > content.end
+            ):
+                content, valid = other, copy[: other.end]
                 # After a crash the copy is older, never newer.
-                self.damage = "taken from their copy"
+                self.repair_action = "taken from their copy"
             # A crash can tear only one of the two files.
-            elif content.sums is None and other.end < len(copy):
-                self.damage = "made anew from the pages as they are"
-        self.note = content.note
-        if content.sums is not None:
-            self._mend(whole, content.synced_end, own, copy)
-        return content.sums
+            elif content.checksums is None and other.end < len(copy):
+                self.repair_action = "made anew from the pages as they are"
+        self.entry_metadata = content.entry_metadata
+        if content.checksums is not None:
+            self._repair(valid, content.synced_end, primary, copy)
+        return content.checksums
 
     @property
     def is_durable(self) -> bool:
@@ -84,40 +90,46 @@ class SumsFile:
         except FileNotFoundError:
             return None
         except OSError as error:  # pragma: no cover - disk error
-            raise disk_failure(path, error) from error
+            raise classify_disk_error(path, error) from error
 
-    def _mend(self, whole: bytes, synced_end: int, *found: bytes) -> None:
+    def _repair(self, valid: bytes, synced_end: int, *contents: bytes) -> None:
         """Durably write ``valid`` to both files, so that either can replace the other.
 
         Batches after ``synced_end`` are rewritten in place. After a failed sync they exist only in
         the page cache, and every batch appended after them would be lost with them.
         """
         try:
-            for path, data in zip(self._paths, found, strict=True):
-                if data != whole:
-                    replace_file(self._disk, path, whole)
-                elif synced_end < len(whole):
-                    self._append(path, whole[synced_end:], synced_end)
+            for path, data in zip(self._paths, contents, strict=True):
+                if data != valid:
+                    replace_file(self._disk, path, valid)
+                elif synced_end < len(valid):
+                    self._append(path, valid[synced_end:], synced_end)
         except OSError:
             return  # a full disk must not prevent a start; the next checkpoint writes the files
-        self._end = len(whole)
+        self._end = len(valid)
 
-    def store(self, base: BaseIndex, sums: array[int], changed: Iterable[int]) -> None:
+    def store(self, base: BaseIndex, checksums: array[int], changed: Iterable[int]) -> None:
         """Durably store the checksums of a database file at ``base``.
 
         ``changed`` lists the pages that changed since the last call. Call this after the database
         file is synced and before the base index is stored. Raises DiskFailed.
         """
-        whole_bytes = len(sums) * sums.itemsize
-        note = _RUN.pack(0, len(base.note)) + base.note if base.note else b""
+        total_bytes = len(checksums) * checksums.itemsize
+        metadata = (
+            _RUN.pack(0, len(base.entry_metadata)) + base.entry_metadata
+            if base.entry_metadata
+            else b""
+        )
         end, self._end = self._end, 0  # after any failure the files must be rewritten
-        if end and end <= 2 * whole_bytes + _SLACK_BYTES:
-            runs = b"".join(_runs(sums, sorted(changed)))
-            batch = _batch(end, base, len(sums), note + runs)
+        if end and end <= 2 * total_bytes + _SLACK_BYTES:
+            runs = b"".join(_encode_runs(checksums, sorted(changed)))
+            batch = _encode_batch(end, base, len(checksums), metadata + runs)
         else:
             end = 0
-            runs = _RUN.pack(1, len(sums)) + sums.tobytes()
-            batch = _HEAD.pack(_MAGIC, FORMAT) + _batch(_HEAD.size, base, len(sums), note + runs)
+            runs = _RUN.pack(1, len(checksums)) + checksums.tobytes()
+            batch = _FILE_HEADER.pack(_MAGIC, FORMAT_VERSION) + _encode_batch(
+                _FILE_HEADER.size, base, len(checksums), metadata + runs
+            )
         for path in self._paths:
             try:
                 if end:
@@ -125,7 +137,7 @@ class SumsFile:
                 else:
                     replace_file(self._disk, path, batch)
             except OSError as error:
-                raise disk_failure(path, error) from error
+                raise classify_disk_error(path, error) from error
         self._end = end + len(batch)
 
     def _append(self, path: str, batch: bytes, end: int) -> None:
@@ -146,43 +158,43 @@ class SumsFile:
 class _Content(NamedTuple):
     """The parsed valid batches of one checksum file."""
 
-    sums: array[int] | None  # None if they are older than the base
-    note: bytes  # of the base's last entry
+    checksums: array[int] | None  # None if they are older than the base
+    entry_metadata: bytes  # of the base's last entry
     end: int  # offset after the last valid batch
     synced_end: int  # the file is known to be durable up to this offset
 
 
-def _content(data: bytes, base: BaseIndex) -> _Content:
+def _parse(data: bytes, base: BaseIndex) -> _Content:
     """Parse a checksum file whose database is at ``base``.
 
     Two batches, and all batches before them, are known to be durable: the first one, which is
     synced before the file is renamed into place, and the first one for ``base``, which is synced
     before the base index is stored.
     """
-    if data[: _HEAD.size] != _HEAD.pack(_MAGIC, FORMAT):
+    if data[: _FILE_HEADER.size] != _FILE_HEADER.pack(_MAGIC, FORMAT_VERSION):
         return _Content(None, b"", 0, 0)
-    sums, last_frames, base_note, end = array("I"), -1, b"", _HEAD.size
+    checksums, last_frames, base_metadata, end = array("I"), -1, b"", _FILE_HEADER.size
     first_end = base_end = 0
-    while batch := _batch_at(data, end):
-        index, of_batch, page_count, body, end = batch
+    while batch := _decode_batch(data, end):
+        index, batch_last_frames, page_count, body, end = batch
         # A batch that only adds missing checksums may name an older entry.
-        last_frames = max(last_frames, of_batch)
-        note = _take(sums, page_count, body)
-        if of_batch == base.last_frames:
-            base_note = note
+        last_frames = max(last_frames, batch_last_frames)
+        metadata = _apply_batch(checksums, page_count, body)
+        if batch_last_frames == base.last_write_index:
+            base_metadata = metadata
         first_end = first_end or end
         if index == base.index:
             base_end = base_end or end
-    is_current = last_frames >= base.last_frames
-    return _Content(sums if is_current else None, base_note, end, base_end or first_end)
+    is_current = last_frames >= base.last_write_index
+    return _Content(checksums if is_current else None, base_metadata, end, base_end or first_end)
 
 
-def _batch(offset: int, base: BaseIndex, page_count: int, body: bytes) -> bytes:
-    lead = _BATCH.pack(_BATCH_MAGIC, len(body), base.index, base.last_frames, page_count)
+def _encode_batch(offset: int, base: BaseIndex, page_count: int, body: bytes) -> bytes:
+    lead = _BATCH.pack(_BATCH_MAGIC, len(body), base.index, base.last_write_index, page_count)
     return lead + _CRC.pack(crc32(body, crc32(lead, offset))) + body
 
 
-def _batch_at(data: bytes, offset: int) -> tuple[int, int, int, memoryview, int] | None:
+def _decode_batch(data: bytes, offset: int) -> tuple[int, int, int, memoryview, int] | None:
     """Return base index, last entry, page count, body and end of a batch; None if it is invalid."""
     start = offset + _BATCH.size + _CRC.size
     if len(data) < start:
@@ -192,37 +204,37 @@ def _batch_at(data: bytes, offset: int) -> tuple[int, int, int, memoryview, int]
     body = view[start : start + length]
     if magic != _BATCH_MAGIC or len(body) != length:
         return None
-    (found,) = _CRC.unpack_from(data, offset + _BATCH.size)
-    if found != crc32(body, crc32(view[offset : offset + _BATCH.size], offset)):
+    (crc,) = _CRC.unpack_from(data, offset + _BATCH.size)
+    if crc != crc32(body, crc32(view[offset : offset + _BATCH.size], offset)):
         return None
     return index, last_frames, page_count, body, start + length
 
 
-def _runs(sums: array[int], numbers: list[int]) -> Iterator[bytes]:
+def _encode_runs(checksums: array[int], numbers: list[int]) -> Iterator[bytes]:
     """Yield the encoded runs for the sorted page ``numbers``, skipping pages beyond the end."""
     at, end = 0, len(numbers)
-    while at < end and numbers[at] <= len(sums):
+    while at < end and numbers[at] <= len(checksums):
         first = number = numbers[at]
-        while at < end and numbers[at] == number <= len(sums):
+        while at < end and numbers[at] == number <= len(checksums):
             at, number = at + 1, number + 1
         yield _RUN.pack(first, number - first)
-        yield sums[first - 1 : number - 1].tobytes()
+        yield checksums[first - 1 : number - 1].tobytes()
 
 
-def _take(sums: array[int], page_count: int, body: memoryview) -> bytes:
+def _apply_batch(checksums: array[int], page_count: int, body: memoryview) -> bytes:
     """Copy the runs of a batch into ``checksums``, and return the batch's entry metadata."""
-    del sums[page_count:]
-    sums.frombytes(bytes((page_count - len(sums)) * sums.itemsize))
-    at, note = 0, b""
+    del checksums[page_count:]
+    checksums.frombytes(bytes((page_count - len(checksums)) * checksums.itemsize))
+    at, metadata = 0, b""
     while at < len(body):
         first, count = _RUN.unpack_from(body, at)
         at += _RUN.size
         if not first:
-            note = body[at : at + count].tobytes()
+            metadata = body[at : at + count].tobytes()
             at += count
             continue
-        sums[first - 1 : first - 1 + count] = array(
-            "I", body[at : at + count * sums.itemsize].tobytes()
+        checksums[first - 1 : first - 1 + count] = array(
+            "I", body[at : at + count * checksums.itemsize].tobytes()
         )
-        at += count * sums.itemsize
-    return note
+        at += count * checksums.itemsize
+    return metadata

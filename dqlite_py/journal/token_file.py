@@ -13,7 +13,7 @@ from zlib import crc32
 from dqlite_py.errors import CorruptFile, NewerFormat
 
 VERSION: Final = 1
-_SEAL: Final = re.compile(r"format ([1-9][0-9]*) check [0-9a-f]{8}")
+_TRAILER: Final = re.compile(r"format ([1-9][0-9]*) check [0-9a-f]{8}")
 
 
 def encode(token: str, version: int = VERSION) -> bytes:
@@ -28,9 +28,9 @@ def decode(path: str, data: bytes) -> str:
     Raises CorruptFile if any byte differs from what was stored, and NewerFormat if the file is
     intact but has a later format version.
     """
-    token, _, seal = data.decode(errors="replace").partition("\n")
-    found = _SEAL.fullmatch(seal.removesuffix("\n"))
-    version = int(found[1]) if found is not None else VERSION
+    token, _, trailer = data.decode(errors="replace").partition("\n")
+    match = _TRAILER.fullmatch(trailer.removesuffix("\n"))
+    version = int(match[1]) if match is not None else VERSION
     if data != encode(token, version):
         raise CorruptFile(path=path, detail="its checksum is wrong")
     if version > VERSION:

@@ -17,16 +17,16 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import disk_failure
+from dqlite_py.errors import classify_disk_error
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
 
 _MAGIC: Final = 0x55505144  # "DQPU"
-_LEAD: Final = struct.Struct("<IIQ")
+_BATCH_HEADER: Final = struct.Struct("<IIQ")
 _CRC: Final = struct.Struct("<I")
-_HEAD_BYTES: Final = _LEAD.size + _CRC.size
+_HEAD_BYTES: Final = _BATCH_HEADER.size + _CRC.size
 _BATCH_BYTES: Final = 256 << 10  # of pages that are read and compressed at a time
-_ACCELERATION: Final = 8  # 10 % larger in two thirds of the time; the file is short-lived
+_LZ4_ACCELERATION: Final = 8  # 10 % larger in two thirds of the time; the file is short-lived
 
 
 class UndoFile:
@@ -43,9 +43,9 @@ class UndoFile:
         self._saved: set[int] = set()  # pages already saved for ``_base``
         self._end = 0
         # The process that created the file may have been killed before syncing the directory.
-        self._is_named = False
+        self._is_name_durable = False
 
-    def save(self, base: int, numbers: Iterable[int], in_file: Callable[[int], bytes]) -> None:
+    def save(self, base: int, numbers: Iterable[int], read_page: Callable[[int], bytes]) -> None:
         """Durably save the pages ``numbers``, except those that are already saved for ``base``.
 
         Pages for which ``read_page`` returns no bytes are skipped. Call this before a checkpoint
@@ -54,31 +54,31 @@ class UndoFile:
         if base != self._base:
             self._base, self._end = base, 0
             self._saved.clear()
-        wanted = sorted(set(numbers) - self._saved)
-        if not wanted:
+        unsaved = sorted(set(numbers) - self._saved)
+        if not unsaved:
             return
         synced_end = self._end
         try:
-            file = self._opened()
+            file = self._open()
             try:
                 step = max(1, _BATCH_BYTES // self._page_size)
-                for at in range(0, len(wanted), step):
-                    found = [(number, in_file(number)) for number in wanted[at : at + step]]
-                    self._append(file, tuple(one for one in found if one[1]))
+                for at in range(0, len(unsaved), step):
+                    pages = [(number, read_page(number)) for number in unsaved[at : at + step]]
+                    self._append(file, tuple(one for one in pages if one[1]))
                 file.fdatasync()
             finally:
                 file.close()
         except OSError as error:
             self._end = synced_end  # a failed sync may have lost everything after this offset
-            raise disk_failure(self.path, error) from error
-        self._saved.update(wanted)
+            raise classify_disk_error(self.path, error) from error
+        self._saved.update(unsaved)
 
-    def _opened(self) -> DiskFile:
+    def _open(self) -> DiskFile:
         file = self._disk.open(self.path, create=not self._disk.exists(self.path))
         try:
-            if not self._is_named:
+            if not self._is_name_durable:
                 self._disk.sync_dir(self.path.rpartition("/")[0])
-                self._is_named = True
+                self._is_name_durable = True
         except OSError:
             file.close()
             raise
@@ -86,13 +86,13 @@ class UndoFile:
 
     def _append(self, file: DiskFile, pages: tuple[tuple[int, bytes], ...]) -> None:
         if pages:
-            body = encode(FrameBatch(self._page_size, 1, pages), _ACCELERATION)
-            lead = _LEAD.pack(_MAGIC, len(body), self._base)
+            body = encode(FrameBatch(self._page_size, 1, pages), _LZ4_ACCELERATION)
+            lead = _BATCH_HEADER.pack(_MAGIC, len(body), self._base)
             crc = _CRC.pack(crc32(body, crc32(lead, self._end)))
             file.pwrite(b"".join((lead, crc, body)), self._end)
             self._end += _HEAD_BYTES + len(body)
 
-    def images(self, base: int) -> Iterator[tuple[int, bytes]]:
+    def saved_pages(self, base: int) -> Iterator[tuple[int, bytes]]:
         """Yield the number and image of each page saved for ``base``. Raises DiskFailed."""
         try:
             if not self._disk.exists(self.path):
@@ -106,7 +106,7 @@ class UndoFile:
             finally:
                 file.close()
         except OSError as error:
-            raise disk_failure(self.path, error) from error
+            raise classify_disk_error(self.path, error) from error
 
     def remove(self) -> None:
         """Delete the undo file, because its database file is being replaced."""
@@ -128,7 +128,7 @@ class UndoFile:
                 finally:
                     file.close()
             except OSError as error:
-                raise disk_failure(self.path, error) from error
+                raise classify_disk_error(self.path, error) from error
 
 
 def _body_at(file: DiskFile, offset: int, base: int) -> bytes:
@@ -136,10 +136,12 @@ def _body_at(file: DiskFile, offset: int, base: int) -> bytes:
     head = file.pread(_HEAD_BYTES, offset)
     if len(head) < _HEAD_BYTES:
         return b""
-    magic, length, of_base = _LEAD.unpack_from(head)
-    if magic != _MAGIC or of_base != base:
+    magic, length, batch_base = _BATCH_HEADER.unpack_from(head)
+    if magic != _MAGIC or batch_base != base:
         return b""
     body = file.pread(length, offset + _HEAD_BYTES)
-    (found,) = _CRC.unpack_from(head, _LEAD.size)
-    whole = len(body) == length and found == crc32(body, crc32(head[: _LEAD.size], offset))
-    return body if whole else b""
+    (crc,) = _CRC.unpack_from(head, _BATCH_HEADER.size)
+    is_intact = len(body) == length and crc == crc32(
+        body, crc32(head[: _BATCH_HEADER.size], offset)
+    )
+    return body if is_intact else b""

@@ -24,7 +24,7 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.records import dataclass
 
 
-class Kind(IntEnum):
+class KvCommandKind(IntEnum):
     """The type of a write command. The value is the first byte of a forwarded command."""
 
     PUT = 1
@@ -59,22 +59,26 @@ class Kind(IntEnum):
     TOKEN_EXPIRE = 44  # deletes tokens that expired by the leader's clock; never forwarded
 
 
-_LEADER_BOUND = frozenset(
+_LEADER_BOUND_KINDS = frozenset(
     (
-        Kind.LEASE_EXPIRE,
-        Kind.LEASE_EXPIRE_PART,
-        Kind.COMPACT_HASH,
-        Kind.COMPACT_ROWS,
-        Kind.TOKEN_EXPIRE,
+        KvCommandKind.LEASE_EXPIRE,
+        KvCommandKind.LEASE_EXPIRE_PART,
+        KvCommandKind.COMPACT_HASH,
+        KvCommandKind.COMPACT_ROWS,
+        KvCommandKind.TOKEN_EXPIRE,
     )
 )
-_STEPS = frozenset((Kind.COMPACT_STEP, Kind.COMPACT_ROWS, Kind.DEFRAGMENT_STEP))
-_QUICK_STEPS_MAX = 16
-_HAS_CALLER = 0x80  # set in the first byte of a forwarded command
-_CALLER = struct.Struct(">qI")  # auth revision, then the length of the user name that follows
+_BACKGROUND_STEP_KINDS = frozenset(
+    (KvCommandKind.COMPACT_STEP, KvCommandKind.COMPACT_ROWS, KvCommandKind.DEFRAGMENT_STEP)
+)
+_MAX_QUICK_TXN_OPS = 16
+_HAS_CALLER_FLAG = 0x80  # set in the first byte of a forwarded command
+_CALLER_HEADER = struct.Struct(
+    ">qI"
+)  # auth revision, then the length of the user name that follows
 
 
-class ExpiredTokens(NamedTuple):
+class ExpireTokensRequest(NamedTuple):
     """The request of a TOKEN_EXPIRE command: the hashes of tokens that have expired."""
 
     hashes: tuple[bytes, ...]
@@ -84,25 +88,25 @@ class ExpiredTokens(NamedTuple):
         return sum(map(len, self.hashes))
 
 
-class CompactRows(NamedTuple):
+class CompactRowsRequest(NamedTuple):
     """The request of a COMPACT_ROWS command: rows that no read at ``revision`` or later needs."""
 
     revision: int
-    ids: Sequence[int]
-    are_last: bool  # all earlier batches are deleted and none follows
+    row_ids: Sequence[int]
+    is_final: bool  # all earlier batches are deleted and none follows
 
     def ByteSize(self) -> int:  # noqa: N802 (mimics a protobuf message)
         """Return the request's size in bytes, like the protobuf method of the same name."""
-        return 8 * len(self.ids)
+        return 8 * len(self.row_ids)
 
 
 # A transaction with one compare and one put. Apart from deletes, Kubernetes writes only these, so
 # they have a fast path: the request is recognized once, on arrival, and skips the general
 # validation and execution of transactions.
-Update = tuple[rpc.Compare, rpc.PutRequest]
+CompareAndPut = tuple[rpc.Compare, rpc.PutRequest]
 
 
-def as_update(request: rpc.TxnRequest) -> Update | None:
+def as_compare_and_put(request: rpc.TxnRequest) -> CompareAndPut | None:
     """Return the compare and the put of a simple, valid transaction, or None for any other.
 
     Simple means one compare of a single key, one plain put on success, and at most one read of a
@@ -124,28 +128,30 @@ def as_update(request: rpc.TxnRequest) -> Update | None:
 
 
 @dataclass(slots=True, init=False)
-class Command:
+class KvCommand:
     """A write request to the key-value store, to be executed on the leader."""
 
-    kind: Kind
+    kind: KvCommandKind
     request: Any  # the protobuf message type that ``kind`` requires
     # Only for a lease expiry. The writer thread calls it just before execution, and skips the
     # command if it returns False.
     guard: Callable[[], bool] | None
     caller: Caller | None  # the authenticated user; None if anonymous or internal
     size_bytes: int  # serialized size, counted against queue and batch limits
-    leader_bound: bool  # depends on this member's clock and leadership, so it is never forwarded
-    is_step: bool  # a step of long background work, which should not delay client writes
-    update: Update | None  # set if the transaction qualifies for the fast path
+    is_leader_bound: bool  # depends on this member's clock and leadership, so it is never forwarded
+    is_maintenance_step: (
+        bool  # a step of long background work, which should not delay client writes
+    )
+    compare_and_put: CompareAndPut | None  # set if the transaction qualifies for the fast path
 
     def __init__(
         self,
-        kind: Kind,
+        kind: KvCommandKind,
         request: Any,
         guard: Callable[[], bool] | None = None,
         caller: Caller | None = None,
         size_bytes: int = 0,
-        update: Update | None = None,
+        update: CompareAndPut | None = None,
     ) -> None:
         """Pass ``size_bytes`` if the request's serialized size is already known."""
         self.kind = kind
@@ -153,12 +159,12 @@ class Command:
         self.guard = guard
         self.caller = caller
         self.size_bytes = size_bytes or request.ByteSize()
-        self.leader_bound = kind in _LEADER_BOUND
-        self.is_step = kind in _STEPS
-        self.update = update
+        self.is_leader_bound = kind in _LEADER_BOUND_KINDS
+        self.is_maintenance_step = kind in _BACKGROUND_STEP_KINDS
+        self.compare_and_put = update
 
 
-def is_quick(command: Command) -> bool:
+def is_quick(command: KvCommand) -> bool:
     """Return whether executing the command touches only a few rows.
 
     This is true for a put, a lease grant, and a transaction with a few operations on single keys,
@@ -167,15 +173,15 @@ def is_quick(command: Command) -> bool:
     against every key of that lease.
     """
     kind, request = command.kind, command.request
-    judged = command.caller is not None
-    if kind is Kind.PUT:
-        return not (judged and request.lease)
-    if kind is not Kind.TXN:
-        return kind is Kind.LEASE_GRANT
-    if command.update is not None:
-        return not (judged and command.update[1].lease)
+    needs_authorization = command.caller is not None
+    if kind is KvCommandKind.PUT:
+        return not (needs_authorization and request.lease)
+    if kind is not KvCommandKind.TXN:
+        return kind is KvCommandKind.LEASE_GRANT
+    if command.compare_and_put is not None:
+        return not (needs_authorization and command.compare_and_put[1].lease)
     operations = (*request.success, *request.failure)
-    if len(request.compare) + len(operations) > _QUICK_STEPS_MAX:
+    if len(request.compare) + len(operations) > _MAX_QUICK_TXN_OPS:
         return False
     for compare in request.compare:
         if compare.range_end:
@@ -183,7 +189,7 @@ def is_quick(command: Command) -> bool:
     for operation in operations:
         match operation.WhichOneof("request"):
             case "request_put":
-                slow = judged and operation.request_put.lease
+                slow = needs_authorization and operation.request_put.lease
             case "request_range":
                 slow = operation.request_range.range_end
             case "request_delete_range":
@@ -196,127 +202,131 @@ def is_quick(command: Command) -> bool:
 
 
 # The request and response types of each kind that can be forwarded.
-_MESSAGES: dict[int, tuple[type[Message], type[Message]]] = {
-    Kind.PUT: (rpc.PutRequest, rpc.PutResponse),
-    Kind.DELETE_RANGE: (rpc.DeleteRangeRequest, rpc.DeleteRangeResponse),
-    Kind.TXN: (rpc.TxnRequest, rpc.TxnResponse),
-    Kind.COMPACT: (rpc.CompactionRequest, rpc.CompactionResponse),
-    Kind.COMPACT_STEP: (rpc.CompactionRequest, rpc.CompactionResponse),
-    Kind.LEASE_GRANT: (rpc.LeaseGrantRequest, rpc.LeaseGrantResponse),
-    Kind.LEASE_REVOKE: (rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse),
-    Kind.ALARM: (rpc.AlarmRequest, rpc.AlarmResponse),
-    Kind.DEFRAGMENT_STEP: (rpc.DefragmentRequest, rpc.DefragmentResponse),
-    Kind.DOWNGRADE: (rpc.DowngradeRequest, rpc.DowngradeResponse),
-    Kind.CREATE_INDEX: (sql_pb2.Statement, sql_pb2.ExecuteResponse),
-    Kind.DROP_INDEX: (sql_pb2.Statement, sql_pb2.ExecuteResponse),
-    Kind.AUTH_ENABLE: (rpc.AuthEnableRequest, rpc.AuthEnableResponse),
-    Kind.AUTH_DISABLE: (rpc.AuthDisableRequest, rpc.AuthDisableResponse),
-    Kind.USER_ADD: (rpc.AuthUserAddRequest, rpc.AuthUserAddResponse),
-    Kind.USER_DELETE: (rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse),
-    Kind.USER_CHANGE_PASSWORD: (
+_MESSAGE_TYPES: dict[int, tuple[type[Message], type[Message]]] = {
+    KvCommandKind.PUT: (rpc.PutRequest, rpc.PutResponse),
+    KvCommandKind.DELETE_RANGE: (rpc.DeleteRangeRequest, rpc.DeleteRangeResponse),
+    KvCommandKind.TXN: (rpc.TxnRequest, rpc.TxnResponse),
+    KvCommandKind.COMPACT: (rpc.CompactionRequest, rpc.CompactionResponse),
+    KvCommandKind.COMPACT_STEP: (rpc.CompactionRequest, rpc.CompactionResponse),
+    KvCommandKind.LEASE_GRANT: (rpc.LeaseGrantRequest, rpc.LeaseGrantResponse),
+    KvCommandKind.LEASE_REVOKE: (rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse),
+    KvCommandKind.ALARM: (rpc.AlarmRequest, rpc.AlarmResponse),
+    KvCommandKind.DEFRAGMENT_STEP: (rpc.DefragmentRequest, rpc.DefragmentResponse),
+    KvCommandKind.DOWNGRADE: (rpc.DowngradeRequest, rpc.DowngradeResponse),
+    KvCommandKind.CREATE_INDEX: (sql_pb2.Statement, sql_pb2.ExecuteResponse),
+    KvCommandKind.DROP_INDEX: (sql_pb2.Statement, sql_pb2.ExecuteResponse),
+    KvCommandKind.AUTH_ENABLE: (rpc.AuthEnableRequest, rpc.AuthEnableResponse),
+    KvCommandKind.AUTH_DISABLE: (rpc.AuthDisableRequest, rpc.AuthDisableResponse),
+    KvCommandKind.USER_ADD: (rpc.AuthUserAddRequest, rpc.AuthUserAddResponse),
+    KvCommandKind.USER_DELETE: (rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse),
+    KvCommandKind.USER_CHANGE_PASSWORD: (
         rpc.AuthUserChangePasswordRequest,
         rpc.AuthUserChangePasswordResponse,
     ),
-    Kind.USER_GRANT_ROLE: (rpc.AuthUserGrantRoleRequest, rpc.AuthUserGrantRoleResponse),
-    Kind.USER_REVOKE_ROLE: (rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse),
-    Kind.ROLE_ADD: (rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse),
-    Kind.ROLE_DELETE: (rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse),
-    Kind.ROLE_GRANT_PERMISSION: (
+    KvCommandKind.USER_GRANT_ROLE: (rpc.AuthUserGrantRoleRequest, rpc.AuthUserGrantRoleResponse),
+    KvCommandKind.USER_REVOKE_ROLE: (rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse),
+    KvCommandKind.ROLE_ADD: (rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse),
+    KvCommandKind.ROLE_DELETE: (rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse),
+    KvCommandKind.ROLE_GRANT_PERMISSION: (
         rpc.AuthRoleGrantPermissionRequest,
         rpc.AuthRoleGrantPermissionResponse,
     ),
-    Kind.ROLE_REVOKE_PERMISSION: (
+    KvCommandKind.ROLE_REVOKE_PERMISSION: (
         rpc.AuthRoleRevokePermissionRequest,
         rpc.AuthRoleRevokePermissionResponse,
     ),
-    Kind.AUTHENTICATE: (rpc.AuthenticateRequest, rpc.AuthenticateResponse),
+    KvCommandKind.AUTHENTICATE: (rpc.AuthenticateRequest, rpc.AuthenticateResponse),
 }
-KINDS = {request: Kind(kind) for kind, (request, _) in reversed(_MESSAGES.items())}
-_ANSWERED = {response: kind for kind, (_, response) in reversed(_MESSAGES.items())}
+KIND_BY_REQUEST_TYPE = {
+    request: KvCommandKind(kind) for kind, (request, _) in reversed(_MESSAGE_TYPES.items())
+}
+_KIND_BY_RESPONSE_TYPE = {
+    response: kind for kind, (_, response) in reversed(_MESSAGE_TYPES.items())
+}
 
 
-def empty_response(kind: Kind) -> Any:
+def empty_response(kind: KvCommandKind) -> Any:
     """Return an empty response message for a command kind that can be forwarded."""
-    return _MESSAGES[kind][1]()
+    return _MESSAGE_TYPES[kind][1]()
 
 
-def encode_command(command: Command) -> bytes:
+def encode_command(command: KvCommand) -> bytes:
     """Serialize a command for forwarding: the kind in one byte, the caller if any, the request.
 
     Raises LeaderChanged for a leader-bound command such as an expiry. That command depends on this
     member's clock and leadership, and another leader may have renewed the lease.
     """
-    if command.leader_bound:
+    if command.is_leader_bound:
         raise errors.LeaderChanged
     message: bytes = command.request.SerializeToString()
     if command.caller is None:
         return bytes((command.kind,)) + message
     name = command.caller.name.encode()
-    head = _CALLER.pack(command.caller.revision, len(name))
-    return bytes((command.kind | _HAS_CALLER,)) + head + name + message
+    head = _CALLER_HEADER.pack(command.caller.revision, len(name))
+    return bytes((command.kind | _HAS_CALLER_FLAG,)) + head + name + message
 
 
-def decode_command(data: bytes) -> Command:
+def decode_command(data: bytes) -> KvCommand:
     """Parse a forwarded command that ``encode_command`` serialized.
 
     Raises NotCapable for a command that this version does not know, so that a newer member cannot
     crash an older one.
     """
     try:
-        if not data[0] & _HAS_CALLER:
-            kind = Kind(data[0])
-            return _arrived(kind, data[1:], None)
-        kind = Kind(data[0] & ~_HAS_CALLER)
-        revision, size = _CALLER.unpack_from(data, 1)
-        start = 1 + _CALLER.size
+        if not data[0] & _HAS_CALLER_FLAG:
+            kind = KvCommandKind(data[0])
+            return _parse_command(kind, data[1:], None)
+        kind = KvCommandKind(data[0] & ~_HAS_CALLER_FLAG)
+        revision, size = _CALLER_HEADER.unpack_from(data, 1)
+        start = 1 + _CALLER_HEADER.size
         name = data[start : start + size]
         if len(name) < size:
             raise errors.NotCapable
         caller = Caller(name.decode(), revision)
-        return _arrived(kind, data[start + size :], caller)
+        return _parse_command(kind, data[start + size :], caller)
     except (IndexError, ValueError, KeyError, DecodeError, struct.error) as error:
         raise errors.NotCapable from error
 
 
-def _arrived(kind: Kind, message: bytes, caller: Caller | None) -> Command:
-    request: Any = _MESSAGES[kind][0].FromString(message)
-    update = as_update(request) if kind is Kind.TXN else None
-    return Command(kind, request, caller=caller, update=update)
+def _parse_command(kind: KvCommandKind, message: bytes, caller: Caller | None) -> KvCommand:
+    request: Any = _MESSAGE_TYPES[kind][0].FromString(message)
+    update = as_compare_and_put(request) if kind is KvCommandKind.TXN else None
+    return KvCommand(kind, request, caller=caller, update=update)
 
 
 def encode_response(response: Any) -> bytes:
     """Serialize a response: one byte that identifies its type, then the message."""
     message: bytes = response.SerializeToString()
-    return bytes((_ANSWERED[type(response)],)) + message
+    return bytes((_KIND_BY_RESPONSE_TYPE[type(response)],)) + message
 
 
 def decode_response(data: bytes) -> Any:
     """Parse a response that ``encode_response`` serialized."""
-    return _MESSAGES[data[0]][1].FromString(data[1:])
+    return _MESSAGE_TYPES[data[0]][1].FromString(data[1:])
 
 
 # --- entry metadata -------------------------------------------------------------------------------
-NOTE_VERSION = 3
-MOST_LEASES = 40  # if a batch changes more leases, members reload the lease table instead
-REVOKED = -1  # takes the place of the TTL in a list of lease changes
+METADATA_VERSION = 3
+MAX_LISTED_LEASES = 40  # if a batch changes more leases, members reload the lease table instead
+REVOKED_TTL = -1  # takes the place of the TTL in a list of lease changes
 
 # Format version, revision, compact revision, finished compact revision, downgrade target, lease
 # count, "reload all leases" flag, alarm count. The operation counts follow.
-_HEAD = struct.Struct(">BqqqIBBB")
+_METADATA_HEADER = struct.Struct(">BqqqIBBB")
 _ACTIVITY = struct.Struct(">IIIQII")
-_FIXED_BYTES = _HEAD.size + _ACTIVITY.size
+_FIXED_BYTES = _METADATA_HEADER.size + _ACTIVITY.size
 _LEASE = struct.Struct(">qq")
 _ALARM = struct.Struct(">QB")
-_NO_ALARMS = 0xFF  # takes the place of the alarm count
+_ALARMS_UNCHANGED = 0xFF  # takes the place of the alarm count
 
-Alarms = frozenset[tuple[int, int]]  # (member id, alarm type)
+AlarmSet = frozenset[tuple[int, int]]  # (member id, alarm type)
 
 # A batch lists its operations as integers: the size in bytes for a put, or one of these markers.
-DELETE = -1
-TXN = -2
+DELETE_OP_MARKER = -1
+TXN_OP_MARKER = -2
 
 
-class Activity(NamedTuple):
+class OperationCounts(NamedTuple):
     """Counts of executed operations, for metrics.
 
     As in etcd, a transaction is counted only if it runs two or more operations.
@@ -330,10 +340,12 @@ class Activity(NamedTuple):
     leases_revoked: int = 0
 
 
-NOTHING = Activity()
+ZERO_COUNTS = OperationCounts()
 
 
-def summed(operations: Sequence[int], leases: Sequence[tuple[int, int]]) -> Activity:
+def count_operations(
+    operations: Sequence[int], leases: Sequence[tuple[int, int]]
+) -> OperationCounts:
     """Return the operation counts of one batch.
 
     Args:
@@ -341,26 +353,26 @@ def summed(operations: Sequence[int], leases: Sequence[tuple[int, int]]) -> Acti
         leases: (id, TTL in seconds) of each lease change; the TTL of a revoked lease is negative.
     """
     granted = len([ttl_s for _, ttl_s in leases if ttl_s >= 0]) if leases else 0
-    deletes, txns = operations.count(DELETE), operations.count(TXN)
-    return Activity(
+    deletes, txns = operations.count(DELETE_OP_MARKER), operations.count(TXN_OP_MARKER)
+    return OperationCounts(
         puts=len(operations) - deletes - txns,
         deletes=deletes,
         txns=txns,
-        put_bytes=sum(operations) + deletes - TXN * txns,
+        put_bytes=sum(operations) + deletes - TXN_OP_MARKER * txns,
         leases_granted=granted,
         leases_revoked=len(leases) - granted,
     )
 
 
-def is_counted(response: rpc.TxnResponse) -> bool:
+def has_multiple_operations(response: rpc.TxnResponse) -> bool:
     """Return whether a transaction ran two or more operations, including nested ones."""
     responses = response.responses
     if len(responses) == 1 and responses[0].WhichOneof("response") == "response_txn":
-        return is_counted(responses[0].response_txn)
+        return has_multiple_operations(responses[0].response_txn)
     return len(responses) > 1
 
 
-class Note(NamedTuple):
+class KvEntryMetadata(NamedTuple):
     """The metadata of a log entry of the key-value store: the state after the batch.
 
     ``leases`` lists the lease changes in order, as (id, ttl_s or REVOKED_TTL). It is None if there
@@ -370,51 +382,53 @@ class Note(NamedTuple):
 
     revision: int
     compact_revision: int
-    compact_finished: int
+    finished_compact_revision: int
     leases: tuple[tuple[int, int], ...] | None = ()
-    alarms: Alarms | None = None
-    downgrade: int = 0
-    auth: bytes | None = None  # eight bytes; set only if users or roles changed
-    activity: Activity = NOTHING
+    alarms: AlarmSet | None = None
+    downgrade_target: int = 0
+    auth_version: bytes | None = None  # eight bytes; set only if users or roles changed
+    operation_counts: OperationCounts = ZERO_COUNTS
 
 
-def encode_note(note: Note) -> bytes:
+def encode_kv_metadata(metadata: KvEntryMetadata) -> bytes:
     """Serialize entry metadata into at most 1 KiB."""
-    listed = note.leases or ()
-    alarms = sorted(note.alarms) if note.alarms else ()
+    listed = metadata.leases or ()
+    alarms = sorted(metadata.alarms) if metadata.alarms else ()
     parts = [
-        _HEAD.pack(
-            NOTE_VERSION,
-            note.revision,
-            note.compact_revision,
-            note.compact_finished,
-            note.downgrade,
+        _METADATA_HEADER.pack(
+            METADATA_VERSION,
+            metadata.revision,
+            metadata.compact_revision,
+            metadata.finished_compact_revision,
+            metadata.downgrade_target,
             len(listed),
-            note.leases is None,
-            _NO_ALARMS if note.alarms is None else len(alarms),
+            metadata.leases is None,
+            _ALARMS_UNCHANGED if metadata.alarms is None else len(alarms),
         ),
-        _ACTIVITY.pack(*note.activity),
+        _ACTIVITY.pack(*metadata.operation_counts),
     ]
     if listed or alarms:
         parts += [_LEASE.pack(*lease) for lease in listed]
         parts += [_ALARM.pack(*alarm) for alarm in alarms]
-    if note.auth is not None:
-        parts.append(note.auth)
+    if metadata.auth_version is not None:
+        parts.append(metadata.auth_version)
     return b"".join(parts)
 
 
 @lru_cache(maxsize=4)  # the same metadata is decoded before and after its entry is applied
-def decode_note(data: bytes) -> Note:
+def decode_kv_metadata(data: bytes) -> KvEntryMetadata:
     """Parse serialized entry metadata. Raises ValueError for an unknown format version."""
-    head = _HEAD.unpack_from(data)
+    head = _METADATA_HEADER.unpack_from(data)
     version, revision, compact, finished, downgrade, leases, every_lease, alarms = head
-    if version != NOTE_VERSION:
+    if version != METADATA_VERSION:
         raise ValueError(f"note of version {version}")
     middle = _FIXED_BYTES + leases * _LEASE.size
     changed = tuple(_LEASE.iter_unpack(data[_FIXED_BYTES:middle]))
-    end = middle + (0 if alarms == _NO_ALARMS else alarms * _ALARM.size)
-    raised = None if alarms == _NO_ALARMS else frozenset(_ALARM.iter_unpack(data[middle:end]))
+    end = middle + (0 if alarms == _ALARMS_UNCHANGED else alarms * _ALARM.size)
+    raised = (
+        None if alarms == _ALARMS_UNCHANGED else frozenset(_ALARM.iter_unpack(data[middle:end]))
+    )
     listed = None if every_lease else changed
     auth = data[end:] or None
-    activity = Activity(*_ACTIVITY.unpack_from(data, _HEAD.size))
-    return Note(revision, compact, finished, listed, raised, downgrade, auth, activity)
+    activity = OperationCounts(*_ACTIVITY.unpack_from(data, _METADATA_HEADER.size))
+    return KvEntryMetadata(revision, compact, finished, listed, raised, downgrade, auth, activity)

@@ -15,35 +15,37 @@ from typing import Any, TypeVar
 
 from dqlite_py import errors
 from dqlite_py.kv import store
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.store import COMPACT_STARTED, NEVER_COMPACTED, View
-from dqlite_py.loop.answers import Answer
-from dqlite_py.loop.askers import is_behind
-from dqlite_py.replica.contract import ReplicaPort, Session
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.store import META_COMPACT_STARTED, NEVER_COMPACTED, RevisionView
+from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.askers import is_backpressured
+from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 
 T = TypeVar("T")
 U = TypeVar("U")
 
-_ATTEMPTS = 100
-_PAUSE_S = 0.01
+_MAX_ATTEMPTS = 100
+_RETRY_DELAY_S = 0.01
 
-MOST_TOGETHER = 128  # about 2 ms on the event loop
-TURN_S = 0.002  # a batch starts no further read after this time; values may be large
-FEW = 4  # if so few reads use up the time slice, the rest go to reader threads
+MAX_READS_PER_BATCH = 128  # about 2 ms on the event loop
+BATCH_TIME_SLICE_S = 0.002  # a batch starts no further read after this time; values may be large
+SLOW_BATCH_MAX_READS = 4  # if so few reads use up the time slice, the rest go to reader threads
 
 
-class Overtaken(Exception):
+class CompactedDuringRead(Exception):
     """Compaction deleted rows of the chosen revision before the read transaction began."""
 
 
 class CommittedReader:
     """Runs queries against the key-value store as of the committed revision."""
 
-    def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine) -> None:
         self._replica = replica
         self._machine = machine
 
-    async def read(self, query: Callable[[View], T], *, inline: bool, gated: bool = False) -> T:
+    async def read(
+        self, query: Callable[[RevisionView], T], *, inline: bool, gated: bool = False
+    ) -> T:
         """Run ``query`` on the committed state and return its result; its exceptions propagate.
 
         With ``inline`` the query runs on the event loop, which suits queries of a few rows. Use
@@ -51,29 +53,29 @@ class CommittedReader:
         so the read must wait until the database contains no speculation. The query may run more
         than once. Raises RequestTimeout if the member cannot provide a consistent state.
         """
-        for _ in range(_ATTEMPTS):
+        for _ in range(_MAX_ATTEMPTS):
             if not self._machine.has_schema:
                 # The cluster's first leader has been elected and is about to create the tables.
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
                 continue
             try:
                 # Sample the revision before the read transaction begins, so that it has all its
                 # rows.
                 run = partial(self._run, query, self._machine.revision)
                 if inline:
-                    return self._replica.read_now(run)
-                read = self._replica.read_gated if gated else self._replica.read
+                    return self._replica.read_inline(run)
+                read = self._replica.read_committed if gated else self._replica.read
                 return await read(run)
             except errors.ReadInterrupted:
                 inline = False  # a rollback holds the connections; wait for it on a reader thread
-            except Overtaken:
-                await asyncio.sleep(_PAUSE_S)
+            except CompactedDuringRead:
+                await asyncio.sleep(_RETRY_DELAY_S)
         raise errors.RequestTimeout
 
-    def _run(self, query: Callable[[View], T], revision: int, session: Session) -> T:
-        return query(self.view(revision, session))
+    def _run(self, query: Callable[[RevisionView], T], revision: int, session: SqlConnection) -> T:
+        return query(self.open_view(revision, session))
 
-    def view(self, revision: int, session: Session) -> View:
+    def open_view(self, revision: int, session: SqlConnection) -> RevisionView:
         """Return a view of ``revision``, which must have been sampled before ``session`` began.
 
         Raises CompactedDuringRead if compaction has deleted rows of that revision.
@@ -82,37 +84,37 @@ class CommittedReader:
         # covers every row that the snapshot may lack. The value in the table describes this very
         # snapshot. It also covers the short time between installing a Raft snapshot and updating
         # the state machine.
-        started = store.get_meta(session, COMPACT_STARTED, NEVER_COMPACTED)
+        started = store.get_meta(session, META_COMPACT_STARTED, NEVER_COMPACTED)
         if started > revision:
-            raise Overtaken
+            raise CompactedDuringRead
         compact_revision = max(started, self._machine.compact_revision)
-        return View(session, store.bound(revision), revision, compact_revision)
+        return RevisionView(session, store.row_id_bound(revision), revision, compact_revision)
 
 
-async def both(one: Coroutine[Any, Any, T], other: Coroutine[Any, Any, U]) -> tuple[T, U]:
+async def gather_pair(first: Coroutine[Any, Any, T], second: Coroutine[Any, Any, U]) -> tuple[T, U]:
     """Run two coroutines concurrently and return both results.
 
     If either one fails, the other is cancelled and the error is raised as it is, not in a group.
     """
     try:
         async with asyncio.TaskGroup() as group:
-            beside = group.create_task(other)
-            found = await one
+            task = group.create_task(second)
+            result = await first
     except BaseExceptionGroup as failures:
         raise failures.exceptions[0] from None
-    return found, beside.result()
+    return result, task.result()
 
 
 # --- point reads ----------------------------------------------------------------------------------
-Query = Callable[[View], Any]
-_Asked = tuple[Query, Answer[Any], object | None]
+ViewQuery = Callable[[RevisionView], Any]
+_PendingRead = tuple[ViewQuery, Promise[Any], object | None]
 
 
-class NotNow(Exception):
+class InlineReadUnavailable(Exception):
     """A read cannot run on the event loop right now; the caller must use the general read path."""
 
 
-class PointReads:
+class PointReadBatcher:
     """Runs the single-key reads of one event loop iteration in one shared read transaction.
 
     Beginning a transaction, checking the compaction state and ending the transaction cost several
@@ -120,22 +122,24 @@ class PointReads:
     it runs.
     """
 
-    def __init__(self, replica: ReplicaPort, machine: EtcdMachine, reader: CommittedReader) -> None:
+    def __init__(
+        self, replica: ReplicaPort, machine: EtcdStateMachine, reader: CommittedReader
+    ) -> None:
         self._replica = replica
         self._machine = machine
         self._reader = reader
-        self._waiting: deque[_Asked] = deque()
+        self._pending: deque[_PendingRead] = deque()
         self._scheduled = False
         # Whether the last batch had several reads; if not, a read may run without waiting.
-        self._crowd = True
+        self._is_batching = True
 
     def read(
         self,
-        query: Callable[[View], T],
-        answer: Answer[T],
-        asker: object | None = None,
+        query: Callable[[RevisionView], T],
+        promise: Promise[T],
+        client: object | None = None,
         *,
-        at_once: bool = False,
+        allow_inline: bool = False,
     ) -> None:
         """Queue ``query``, and resolve ``promise`` with its result or the RequestRefused it raises.
 
@@ -147,78 +151,80 @@ class PointReads:
         callback that runs while an entry is being applied, because the committed revision may not
         have advanced yet.
         """
-        self._waiting.append((query, answer, asker))
+        self._pending.append((query, promise, client))
         if not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._run)
-            if at_once and not self._crowd:
-                self._work_off()
+            if allow_inline and not self._is_batching:
+                self._run_batch()
 
     def _run(self) -> None:
         self._scheduled = False
         # A read that ran inline has left the queue.
-        self._crowd = len(self._waiting) > int(self._crowd)
-        self._work_off()
+        self._is_batching = len(self._pending) > int(self._is_batching)
+        self._run_batch()
 
-    def _work_off(self) -> None:
-        waiting, taken = self._waiting, []
-        for _ in range(min(len(waiting), MOST_TOGETHER)):
-            asked = waiting.popleft()
-            _, answer, asker = asked
-            if answer.done():
+    def _run_batch(self) -> None:
+        waiting, batch = self._pending, []
+        for _ in range(min(len(waiting), MAX_READS_PER_BATCH)):
+            pending_read = waiting.popleft()
+            _, promise, client = pending_read
+            if promise.done():
                 continue
-            if is_behind(asker):  # backpressure: the client must read earlier responses first
-                answer.set_exception(NotNow())
+            if is_backpressured(
+                client
+            ):  # backpressure: the client must read earlier responses first
+                promise.set_exception(InlineReadUnavailable())
             else:
-                taken.append(asked)
-        if taken:
-            self._answer(taken)
-            for deliver in {answer.deliver for _, answer, _ in taken}:
+                batch.append(pending_read)
+        if batch:
+            self._resolve_batch(batch)
+            for deliver in {promise.flush_callbacks for _, promise, _ in batch}:
                 if deliver is not None:
                     deliver()
         if waiting and not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._run)
 
-    def _answer(self, taken: Sequence[_Asked]) -> None:
+    def _resolve_batch(self, batch: Sequence[_PendingRead]) -> None:
         machine = self._machine
         try:
-            if not (machine.has_schema and machine.auth.is_off):
-                raise NotNow
+            if not (machine.has_schema and machine.auth.is_auth_disabled):
+                raise InlineReadUnavailable
             # Sample the revision before the read transaction begins, so that it has all its rows.
-            found = self._replica.read_now(partial(self._execute, taken, machine.revision))
+            results = self._replica.read_inline(partial(self._execute, batch, machine.revision))
         except Exception as error:  # every read of the batch gets this error
-            fleeting = isinstance(error, errors.ReadInterrupted | Overtaken)
-            for _, answer, _ in taken:
-                answer.set_exception(NotNow() if fleeting else error)
+            is_transient = isinstance(error, errors.ReadInterrupted | CompactedDuringRead)
+            for _, promise, _ in batch:
+                promise.set_exception(InlineReadUnavailable() if is_transient else error)
             return
-        left = taken[len(found) :]
-        if len(found) > FEW:
-            self._waiting.extendleft(reversed(left))
+        left = batch[len(results) :]
+        if len(results) > SLOW_BATCH_MAX_READS:
+            self._pending.extendleft(reversed(left))
         else:  # the values are large: let the read scheduler run the rest on reader threads
-            for _, answer, _ in left:
-                answer.set_exception(NotNow())
-        for answer, value, refusal in found:
+            for _, promise, _ in left:
+                promise.set_exception(InlineReadUnavailable())
+        for promise, value, refusal in results:
             if refusal is None:
-                answer.set_result(value)
+                promise.set_result(value)
             else:
-                answer.set_exception(refusal)
+                promise.set_exception(refusal)
 
     def _execute(
-        self, taken: Sequence[_Asked], revision: int, session: Session
-    ) -> list[tuple[Answer[Any], Any, Any]]:
+        self, batch: Sequence[_PendingRead], revision: int, session: SqlConnection
+    ) -> list[tuple[Promise[Any], Any, Any]]:
         """Run at least one read of the batch, and as many more as fit in the time slice."""
         now_s = asyncio.get_running_loop().time
-        end_s, busy_until_s = now_s() + TURN_S, time.thread_time() + TURN_S
-        view = self._reader.view(revision, session)
-        found: list[tuple[Answer[Any], Any, Any]] = []
-        for query, answer, _ in taken:
+        end_s, busy_until_s = now_s() + BATCH_TIME_SLICE_S, time.thread_time() + BATCH_TIME_SLICE_S
+        view = self._reader.open_view(revision, session)
+        results: list[tuple[Promise[Any], Any, Any]] = []
+        for query, promise, _ in batch:
             try:
-                found.append((answer, query(view), None))
+                results.append((promise, query(view), None))
             except errors.RequestRefused as refusal:
-                found.append((answer, None, refusal))
+                results.append((promise, None, refusal))
             # Wall time is cheaper to read than CPU time, but it also advances while other processes
             # run.
             if now_s() > end_s and time.thread_time() > busy_until_s:
                 break
-        return found
+        return results

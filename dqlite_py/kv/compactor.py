@@ -12,27 +12,27 @@ from typing import Protocol
 
 from dqlite_py import errors
 from dqlite_py.kv import hashkv, store
-from dqlite_py.kv.commands import Command, CompactRows, Kind
+from dqlite_py.kv.commands import CompactRowsRequest, KvCommand, KvCommandKind
 from dqlite_py.kv.committed import CommittedReader
-from dqlite_py.kv.compaction import STEP_BYTES, has_scattered
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.superseded import superseded
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.kv.compaction import MAX_STEP_BYTES, is_index_scan_cheaper
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.superseded import superseded_row_batches
+from dqlite_py.loop.askers import CURRENT_CLIENT
 from dqlite_py.metrics.durations import Histogram
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
-FOUND_PAGES = 900  # pages that one step may dirty if its rows were found by an index scan
-STEPS_AT_ONCE = 2  # one step executes while the previous one is being replicated
-_RETRY_S = 1.0
-LISTS_S = 60.0  # longest wait for range responses that were in progress at the compaction
+MAX_STEP_PAGES = 900  # pages that one step may dirty if its rows were found by an index scan
+STEPS_IN_FLIGHT = 2  # one step executes while the previous one is being replicated
+_RETRY_DELAY_S = 1.0
+MAX_PIN_WAIT_S = 60.0  # longest wait for range responses that were in progress at the compaction
 
-LONGEST_INTERVAL_S = 3600.0
-SAMPLES_AN_INTERVAL = 10
-SHORTEST_LOOK_S = 0.01  # lower bound, so that a tiny period cannot cause a busy loop
-REVISION_INTERVAL_S = 300.0
+MAX_COMPACTION_INTERVAL_S = 3600.0
+SAMPLES_PER_INTERVAL = 10
+MIN_SAMPLE_INTERVAL_S = 0.01  # lower bound, so that a tiny period cannot cause a busy loop
+REVISION_POLICY_INTERVAL_S = 300.0
 
-_DURATIONS_MS = tuple(100.0 * 2**power for power in range(14))  # etcd's histogram buckets
+_DURATION_BUCKETS_MS = tuple(100.0 * 2**power for power in range(14))  # etcd's histogram buckets
 
 logger = logging.getLogger(__name__)
 
@@ -44,150 +44,158 @@ class Compactor:
     earlier leader left unfinished resumes from the cursor stored in the database.
     """
 
-    def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine) -> None:
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
         # The hash has been dealt with up to this compact revision.
-        self._hashed = store.NEVER_COMPACTED
+        self._hashed_revision = store.NEVER_COMPACTED
         # The wait for pinned range reads is over up to this compact revision.
-        self._left_to_lists = store.NEVER_COMPACTED
-        self._leading = False
+        self._unpinned_revision = store.NEVER_COMPACTED
+        self._is_leader = False
         self._wake = asyncio.Event()
         machine.subscribe_compaction(self._wake.set)
         replica.add_leadership_listener(self)
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (required by the interface)
         """Resume any compaction that an earlier leader left unfinished."""
-        self._leading = True
-        self._hashed = store.NEVER_COMPACTED
+        self._is_leader = True
+        self._hashed_revision = store.NEVER_COMPACTED
         self._wake.set()
 
     def leadership_stopped(self) -> None:
         """Stop deleting rows; the next leader continues the compaction."""
-        self._leading = False
+        self._is_leader = False
 
     async def run(self) -> None:
         """Delete compacted rows whenever this member is the leader, until cancelled."""
-        ASKER.set(self)  # schedule these long reads as a separate client
+        CURRENT_CLIENT.set(self)  # schedule these long reads as a separate client
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while self._leading and self._pending():
+            while self._is_leader and self._has_pending_work():
                 revision = self._machine.compact_revision
-                if self._hashed < revision:
-                    await self._remember_hash(revision)
-                if self._left_to_lists < revision:
-                    await self._machine.lists.end_below(revision, LISTS_S)
-                    self._left_to_lists = revision
-                if await self._has_scattered():
-                    await self._delete_found(revision)
+                if self._hashed_revision < revision:
+                    await self._store_hash(revision)
+                if self._unpinned_revision < revision:
+                    await self._machine.range_pins.wait_for_release(revision, MAX_PIN_WAIT_S)
+                    self._unpinned_revision = revision
+                if await self._is_index_scan_cheaper():
+                    await self._delete_by_index_scan(revision)
                 async with asyncio.TaskGroup() as steps:
-                    for _ in range(STEPS_AT_ONCE):
-                        steps.create_task(self._delete(revision))
+                    for _ in range(STEPS_IN_FLIGHT):
+                        steps.create_task(self._run_cursor_steps(revision))
 
-    def _pending(self) -> bool:
-        return self._machine.compact_finished < self._machine.compact_revision
+    def _has_pending_work(self) -> bool:
+        return self._machine.finished_compact_revision < self._machine.compact_revision
 
-    async def _has_scattered(self) -> bool:
+    async def _is_index_scan_cheaper(self) -> bool:
         try:
-            return await self._reader.read(lambda view: has_scattered(view.session), inline=False)
+            return await self._reader.read(
+                lambda view: is_index_scan_cheaper(view.session), inline=False
+            )
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
             logger.info("the history is not looked at: %s", failure)
             return False
 
-    def _goes_on(self, revision: int) -> bool:
+    def _should_continue(self, revision: int) -> bool:
         """Return whether this leader has rows left to delete and ``revision`` is the target."""
-        return self._leading and self._pending() and revision == self._machine.compact_revision
+        return (
+            self._is_leader
+            and self._has_pending_work()
+            and revision == self._machine.compact_revision
+        )
 
-    async def _delete(self, revision: int) -> None:
+    async def _run_cursor_steps(self, revision: int) -> None:
         """Run compaction steps for ``revision`` until done or a later revision is compacted."""
         request = rpc_pb2.CompactionRequest(revision=revision)
-        while self._goes_on(revision):
-            await self._write(Command(Kind.COMPACT_STEP, request))
+        while self._should_continue(revision):
+            await self._write(KvCommand(KvCommandKind.COMPACT_STEP, request))
 
-    async def _write(self, step: Command) -> bool:
+    async def _write(self, step: KvCommand) -> bool:
         try:
             await self._replica.write(step)
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
             # Retrying a step is safe, because it starts from the cursor stored in the database.
             logger.info("compaction step failed, will be repeated: %s", failure)
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
             return False
         return True
 
-    async def _delete_found(self, revision: int) -> None:
+    async def _delete_by_index_scan(self, revision: int) -> None:
         """Find the obsolete rows with an index scan and delete them in batches.
 
         If this fails or is interrupted, ordinary compaction steps delete the rest.
         """
-        turns, is_whole = asyncio.Semaphore(STEPS_AT_ONCE), True
+        slots, is_complete = asyncio.Semaphore(STEPS_IN_FLIGHT), True
 
-        async def delete(rows: CompactRows) -> None:
-            nonlocal is_whole
+        async def delete(rows: CompactRowsRequest) -> None:
+            nonlocal is_complete
             try:
-                while not await self._write(Command(Kind.COMPACT_ROWS, rows)):
-                    if not self._goes_on(revision):
-                        is_whole = False
+                while not await self._write(KvCommand(KvCommandKind.COMPACT_ROWS, rows)):
+                    if not self._should_continue(revision):
+                        is_complete = False
                         return
             finally:
-                turns.release()
+                slots.release()
 
         async with (
-            aclosing(superseded(self._reader, revision, FOUND_PAGES, STEP_BYTES)) as found,
+            aclosing(
+                superseded_row_batches(self._reader, revision, MAX_STEP_PAGES, MAX_STEP_BYTES)
+            ) as batches,
             asyncio.TaskGroup() as steps,
         ):
             try:
-                async for ids in found:
-                    await turns.acquire()
-                    if not self._goes_on(revision):
+                async for ids in batches:
+                    await slots.acquire()
+                    if not self._should_continue(revision):
                         return
-                    steps.create_task(delete(CompactRows(revision, ids, are_last=False)))
+                    steps.create_task(delete(CompactRowsRequest(revision, ids, is_final=False)))
             except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
                 logger.info("the history is not looked at: %s", failure)
                 return
-        if is_whole and self._goes_on(revision):
-            await turns.acquire()
-            await delete(CompactRows(revision, (), are_last=True))
+        if is_complete and self._should_continue(revision):
+            await slots.acquire()
+            await delete(CompactRowsRequest(revision, (), is_final=True))
 
-    async def _remember_hash(self, revision: int) -> None:
+    async def _store_hash(self, revision: int) -> None:
         """Store the HashKV result for ``revision`` before any of the rows that it covers are
         deleted.
         """
         try:
-            found = await hashkv.hash_before(self._reader, revision)
-            if found is not None:
-                await self._replica.write(Command(Kind.COMPACT_HASH, found))
+            response = await hashkv.hash_at_compaction(self._reader, revision)
+            if response is not None:
+                await self._replica.write(KvCommand(KvCommandKind.COMPACT_HASH, response))
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
             # Compaction proceeds without the hash.
             logger.warning("a hash is not remembered", extra={"reason": str(failure)})
-        self._hashed = revision
+        self._hashed_revision = revision
 
 
 # --- auto-compaction ------------------------------------------------------------------------------
 # This follows etcd 3.6. Every member samples the revision but only the leader compacts, so a new
 # leader knows what the previous one would have compacted.
-class Policy(Protocol):
+class CompactionPolicy(Protocol):
     """Decides when to auto-compact and at which revision. It does no I/O."""
 
     @property
     def interval_s(self) -> float:
         """The time between two evaluations of the policy, in seconds."""
 
-    def sample(self, revision: int) -> None:
+    def sample_revision(self, revision: int) -> None:
         """Record the store's current revision. Called at the start of each interval."""
 
-    def wanted(self, revision: int, now_s: float) -> int:
+    def target_revision(self, revision: int, now_s: float) -> int:
         """Return the revision to compact at, or 0 for none.
 
         The leader calls it after each interval.
         """
 
-    def compacted(self, revision: int, now_s: float) -> None:
+    def record_compaction(self, revision: int, now_s: float) -> None:
         """Record that ``revision`` has been compacted, by this member or by a client."""
 
 
-class PeriodicPolicy:
+class PeriodicCompactionPolicy:
     """The auto-compaction policy that retains the history of the last ``period_s`` seconds.
 
     The first compaction happens after one full period. Later ones happen once per period, or once
@@ -195,50 +203,50 @@ class PeriodicPolicy:
     """
 
     def __init__(self, period_s: float, now_s: float) -> None:
-        self._interval_s = min(period_s, LONGEST_INTERVAL_S)
-        self.interval_s = max(self._interval_s / SAMPLES_AN_INTERVAL, SHORTEST_LOOK_S)
+        self._interval_s = min(period_s, MAX_COMPACTION_INTERVAL_S)
+        self.interval_s = max(self._interval_s / SAMPLES_PER_INTERVAL, MIN_SAMPLE_INTERVAL_S)
         count = int(period_s / self.interval_s) + 1
         self._samples: deque[int] = deque(maxlen=count)
         self._wait_s = period_s
         self._last_s = now_s
         self._last_revision = 0
 
-    def sample(self, revision: int) -> None:
+    def sample_revision(self, revision: int) -> None:
         """Record the current revision and drop samples older than the period."""
         self._samples.append(revision)
 
-    def wanted(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
+    def target_revision(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
         """Return the oldest sampled revision, or 0 if it is too early or that one is compacted."""
         oldest = self._samples[0]
         too_early = now_s - self._last_s < self._wait_s
         return 0 if too_early or oldest == self._last_revision else oldest
 
-    def compacted(self, revision: int, now_s: float) -> None:
+    def record_compaction(self, revision: int, now_s: float) -> None:
         """Record a compaction, and start the wait for the next one."""
         self._last_revision, self._last_s, self._wait_s = revision, now_s, self._interval_s
 
 
-class RevisionPolicy:
+class RevisionCompactionPolicy:
     """The auto-compaction policy that retains the last ``retention`` revisions.
 
     It is evaluated every five minutes.
     """
 
-    interval_s = REVISION_INTERVAL_S
+    interval_s = REVISION_POLICY_INTERVAL_S
 
     def __init__(self, retention: int) -> None:
         self._retention = retention
         self._last_revision = 0
 
-    def sample(self, revision: int) -> None:
+    def sample_revision(self, revision: int) -> None:
         """Do nothing: this policy needs no samples of earlier revisions."""
 
-    def wanted(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
+    def target_revision(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
         """Return the current revision minus the retention, or 0 if that is already compacted."""
         target = max(revision - self._retention, 0)
         return 0 if target == self._last_revision else target
 
-    def compacted(self, revision: int, now_s: float) -> None:  # noqa: ARG002 (required by the interface)
+    def record_compaction(self, revision: int, now_s: float) -> None:  # noqa: ARG002 (required by the interface)
         """Record the compacted revision so that it is not requested again."""
         self._last_revision = revision
 
@@ -249,8 +257,8 @@ class AutoCompactor:
     def __init__(
         self,
         replica: ReplicaPort,
-        machine: EtcdMachine,
-        policy: Policy,
+        machine: EtcdStateMachine,
+        policy: CompactionPolicy,
         now_s: Callable[[], float],
     ) -> None:
         self._replica = replica
@@ -262,18 +270,18 @@ class AutoCompactor:
         """Evaluate the policy once per interval and compact when it says so, until cancelled."""
         policy = self._policy
         while True:
-            policy.sample(self._machine.revision)
+            policy.sample_revision(self._machine.revision)
             await asyncio.sleep(policy.interval_s)
             if not self._replica.is_leader:
                 continue
-            revision = policy.wanted(self._machine.revision, self._now_s())
+            revision = policy.target_revision(self._machine.revision, self._now_s())
             if revision > 0:
                 await self._compact(revision)
 
     async def _compact(self, revision: int) -> None:
         request = rpc_pb2.CompactionRequest(revision=revision)
         try:
-            await self._replica.write(Command(Kind.COMPACT, request))
+            await self._replica.write(KvCommand(KvCommandKind.COMPACT, request))
         except errors.Compacted:
             pass  # a client has already compacted this revision
         except errors.DqliteError as failure:
@@ -282,30 +290,30 @@ class AutoCompactor:
             return
         else:
             logger.info("auto compaction", extra={"revision": revision})
-        self._policy.compacted(revision, self._now_s())
+        self._policy.record_compaction(revision, self._now_s())
 
 
 # --- metrics --------------------------------------------------------------------------------------
-class CompactionTimes:
+class CompactionMetrics:
     """Measures each compaction's duration, from its commit until its last row is deleted."""
 
-    def __init__(self, machine: EtcdMachine) -> None:
-        self.duration_ms = Histogram(_DURATIONS_MS)
+    def __init__(self, machine: EtcdStateMachine) -> None:
+        self.duration_ms = Histogram(_DURATION_BUCKETS_MS)
         # Unix time; 0 if no compaction has finished since the process started.
         self.last_ended_s = 0.0
         self._machine = machine
-        self._finished = machine.compact_finished
-        self._begun: float | None = None
-        machine.subscribe_compaction(self._moved)
+        self._finished = machine.finished_compact_revision
+        self._started_s: float | None = None
+        machine.subscribe_compaction(self._on_progress)
 
-    def _moved(self) -> None:
+    def _on_progress(self) -> None:
         machine = self._machine
-        if machine.compact_finished > self._finished:
-            self._finished = machine.compact_finished
+        if machine.finished_compact_revision > self._finished:
+            self._finished = machine.finished_compact_revision
             # None if the compaction was in progress when the process started.
-            if self._begun is not None:
-                self.duration_ms.observe((time.monotonic() - self._begun) * 1000)
-                self._begun = None
+            if self._started_s is not None:
+                self.duration_ms.observe((time.monotonic() - self._started_s) * 1000)
+                self._started_s = None
             self.last_ended_s = time.time()
-        if self._begun is None and machine.compact_revision > machine.compact_finished:
-            self._begun = time.monotonic()
+        if self._started_s is None and machine.compact_revision > machine.finished_compact_revision:
+            self._started_s = time.monotonic()

@@ -10,46 +10,53 @@ from __future__ import annotations
 from threading import Lock
 
 from dqlite_py.kv import store
-from dqlite_py.kv.store import View
+from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2
 
-INTERVALS_REMEMBERED = 1000
-LEAST_REMEMBERED = 1000  # smaller ranges are just as fast to count again
-ENDS_BYTES = 4096  # limit on the key plus the range end; requests may have longer ones
-DEARER = 4  # worst-case cost of examining one change, relative to counting one key
+MAX_CACHED_RANGES = 1000
+MIN_KEYS_TO_CACHE = 1000  # smaller ranges are just as fast to count again
+MAX_CACHED_RANGE_KEY_BYTES = (
+    4096  # limit on the key plus the range end; requests may have longer ones
+)
+CHANGE_TO_KEY_COST_RATIO = (
+    4  # worst-case cost of examining one change, relative to counting one key
+)
 
 
-class Counts:
+class KeyCountCache:
     """A thread-safe LRU cache of the number of live keys in recently counted ranges."""
 
     def __init__(self) -> None:
         # (key, range end) -> (row id bound, key count).
-        self._known: dict[tuple[bytes, bytes], tuple[int, int]] = {}
+        self._entries: dict[tuple[bytes, bytes], tuple[int, int]] = {}
         self._lock = Lock()
 
-    def count(self, view: View, key: bytes, range_end: bytes, bound: int) -> int:
+    def count_keys(self, view: RevisionView, key: bytes, range_end: bytes, bound: int) -> int:
         """Return the number of live keys in a range as of row id ``bound``, and cache it.
 
         ``bound`` must be readable in ``view``.
         """
-        known = self._known.get((key, range_end))
-        size = None if known is None else _changed(view, key, range_end, known, bound)
+        cached = self._entries.get((key, range_end))
+        size = None if cached is None else _adjusted_count(view, key, range_end, cached, bound)
         if size is None:
-            size = store.count(view.session, key, range_end, bound)
-        self.note(key, range_end, bound, size)
+            size = store.count_keys(view.session, key, range_end, bound)
+        self.put(key, range_end, bound, size)
         return size
 
-    def note(self, key: bytes, range_end: bytes, bound: int, size: int) -> None:
+    def put(self, key: bytes, range_end: bytes, bound: int, size: int) -> None:
         """Cache that a range has ``size`` live keys as of row id ``bound``."""
         with self._lock:
-            self._known.pop((key, range_end), None)
-            if size >= LEAST_REMEMBERED and len(key) + len(range_end) <= ENDS_BYTES:
-                self._known[key, range_end] = bound, size
-                if len(self._known) > INTERVALS_REMEMBERED:
-                    del self._known[next(iter(self._known))]
+            self._entries.pop((key, range_end), None)
+            if (
+                size >= MIN_KEYS_TO_CACHE
+                and len(key) + len(range_end) <= MAX_CACHED_RANGE_KEY_BYTES
+            ):
+                self._entries[key, range_end] = bound, size
+                if len(self._entries) > MAX_CACHED_RANGES:
+                    del self._entries[next(iter(self._entries))]
 
 
-class Sizes:
+class ResponseSizeCache:
     """A thread-safe LRU cache of the encoded size of recent large range responses.
 
     gRPC sends a message's length before its content. When a client lists the same range again, most
@@ -58,62 +65,67 @@ class Sizes:
 
     def __init__(self) -> None:
         # (key, range end, with values) -> (row id bound, key count, size in bytes)
-        self._known: dict[tuple[bytes, bytes, bool], tuple[int, int, int]] = {}
+        self._entries: dict[tuple[bytes, bytes, bool], tuple[int, int, int]] = {}
         self._lock = Lock()
 
-    def find(
-        self, view: View, request: rpc_pb2.RangeRequest, revision: int
+    def get(
+        self, view: RevisionView, request: rpc_pb2.RangeRequest, revision: int
     ) -> tuple[int, int] | None:
         """Return the key count and encoded size at ``revision``, or None on a cache miss.
 
         It is also a miss if the changes since the cached revision are compacted or too many.
         """
         key, range_end, with_value = request.key, request.range_end, not request.keys_only
-        known = self._known.get((key, range_end, with_value))
-        if known is None:
+        cached = self._entries.get((key, range_end, with_value))
+        if cached is None:
             return None
-        (before, keys, size_bytes), bound = known, store.bound(revision)
+        (before, keys, size_bytes), bound = cached, store.row_id_bound(revision)
         changed = min(before, bound), max(before, bound)
-        if changed[0] < store.bound(view.compact_revision) or changed[1] > view.bound:
+        if changed[0] < store.row_id_bound(view.compact_revision) or changed[1] > view.id_bound:
             return None
-        if store.growth(view.session, key, range_end, *changed, int(keys / DEARER)) is None:
+        if (
+            store.key_count_delta(
+                view.session, key, range_end, *changed, int(keys / CHANGE_TO_KEY_COST_RATIO)
+            )
+            is None
+        ):
             return None
         for at, sign in ((before, -1), (bound, 1)) if before != bound else ():
-            found = store.measure(
+            measured = store.measure_range(
                 view.session, key, range_end, at, with_value=with_value, changed=changed
             )
-            keys += sign * found.keys
-            size_bytes += sign * found.size_bytes
+            keys += sign * measured.key_count
+            size_bytes += sign * measured.size_bytes
         return keys, size_bytes
 
-    def note(
-        self, request: rpc_pb2.RangeRequest, revision: int, keys: int, size_bytes: int
-    ) -> None:
+    def put(self, request: rpc_pb2.RangeRequest, revision: int, keys: int, size_bytes: int) -> None:
         """Cache the key count and encoded size of the response to ``request`` at ``revision``."""
         name = request.key, request.range_end, not request.keys_only
         with self._lock:
-            self._known.pop(name, None)
-            if len(request.key) + len(request.range_end) <= ENDS_BYTES:
-                self._known[name] = store.bound(revision), keys, size_bytes
-                if len(self._known) > INTERVALS_REMEMBERED:
-                    del self._known[next(iter(self._known))]
+            self._entries.pop(name, None)
+            if len(request.key) + len(request.range_end) <= MAX_CACHED_RANGE_KEY_BYTES:
+                self._entries[name] = store.row_id_bound(revision), keys, size_bytes
+                if len(self._entries) > MAX_CACHED_RANGES:
+                    del self._entries[next(iter(self._entries))]
 
 
-def _changed(
-    view: View, key: bytes, range_end: bytes, known: tuple[int, int], bound: int
+def _adjusted_count(
+    view: RevisionView, key: bytes, range_end: bytes, cached: tuple[int, int], bound: int
 ) -> int | None:
     """Adjust a cached key count to row id ``bound``.
 
     Returns None if the history between the two is compacted, not in the view, or too long to be
     worth it.
     """
-    known_bound, size = known
+    known_bound, size = cached
     first, last = min(known_bound, bound), max(known_bound, bound)
     if first == last:
         return size
-    if first < store.bound(view.compact_revision) or last > view.bound:
+    if first < store.row_id_bound(view.compact_revision) or last > view.id_bound:
         return None
-    change = store.growth(view.session, key, range_end, first, last, int(size / DEARER))
+    change = store.key_count_delta(
+        view.session, key, range_end, first, last, int(size / CHANGE_TO_KEY_COST_RATIO)
+    )
     if change is None:
         return None
     return size + change if bound == last else size - change

@@ -7,25 +7,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 
-_NEXT_KEYS = """SELECT lease, key FROM lease_keys WHERE (lease, key) > (?, ?)
+_NEXT_KEYS_SQL = """SELECT lease, key FROM lease_keys WHERE (lease, key) > (?, ?)
     ORDER BY lease, key LIMIT 1000"""
-_FIRST_KEYS = 1000
-_FIRST_KEYS_BYTES = 1 << 20
+_MAX_BATCH_KEYS = 1000
+_MAX_BATCH_BYTES = 1 << 20
 
 
-def exists(session: Session, lease: int) -> bool:
+def lease_exists(session: SqlConnection, lease: int) -> bool:
     """Return whether a lease has been granted and not revoked."""
     return bool(list(session.execute("SELECT 1 FROM leases WHERE id=?", (lease,))))
 
 
-def takes_keys(session: Session, lease: int) -> bool:
+def can_attach_keys(session: SqlConnection, lease: int) -> bool:
     """Return whether keys can be attached to a lease: it exists and is not marked as expired."""
     return bool(list(session.execute("SELECT 1 FROM leases WHERE id=? AND ttl_s>0", (lease,))))
 
 
-def begin_end(session: Session, lease: int) -> None:
+def mark_expired(session: SqlConnection, lease: int) -> None:
     """Set a lease's TTL to 0, so that any leader treats it as expired.
 
     This is used when the lease's keys are deleted over several log entries.
@@ -33,43 +33,43 @@ def begin_end(session: Session, lease: int) -> None:
     session.execute("UPDATE leases SET ttl_s=0 WHERE id=?", (lease,))
 
 
-def load(session: Session) -> list[tuple[int, int]]:
+def load_leases(session: SqlConnection) -> list[tuple[int, int]]:
     """Return all leases as (id, ttl_s), ordered by id."""
     return [(row[0], row[1]) for row in session.execute("SELECT id, ttl_s FROM leases ORDER BY id")]
 
 
-def keys(session: Session, lease: int) -> list[bytes]:
+def keys_of_lease(session: SqlConnection, lease: int) -> list[bytes]:
     """Return the keys attached to a lease, in key order."""
     query = "SELECT key FROM lease_keys WHERE lease=? ORDER BY key"
     return [row[0] for row in session.execute(query, (lease,))]
 
 
-def has_keys(session: Session, lease: int) -> bool:
+def lease_has_keys(session: SqlConnection, lease: int) -> bool:
     """Return whether any key is attached to a lease."""
     return bool(list(session.execute("SELECT 1 FROM lease_keys WHERE lease=? LIMIT 1", (lease,))))
 
 
-def first_keys(session: Session, lease: int) -> list[bytes]:
+def first_key_batch(session: SqlConnection, lease: int) -> list[bytes]:
     """Return the first keys attached to a lease: at most 1,000, and about 1 MiB in total."""
     query = "SELECT key FROM lease_keys WHERE lease=? ORDER BY key LIMIT ?"
-    found: list[bytes] = []
+    batch: list[bytes] = []
     size_bytes = 0
-    for (key,) in list(session.execute(query, (lease, _FIRST_KEYS))):
-        found.append(key)
+    for (key,) in list(session.execute(query, (lease, _MAX_BATCH_KEYS))):
+        batch.append(key)
         size_bytes += len(key)
-        if size_bytes > _FIRST_KEYS_BYTES:
+        if size_bytes > _MAX_BATCH_BYTES:
             break
-    return found
+    return batch
 
 
-def attached_keys(session: Session) -> Iterator[bytes]:
+def all_attached_keys(session: SqlConnection) -> Iterator[bytes]:
     """Yield every key that is attached to any lease, reading them in batches.
 
     No statement is open between two keys, so the caller may stop iterating at any time.
     """
     lease, key = -1 << 63, b""
     while True:
-        rows = list(session.execute(_NEXT_KEYS, (lease, key)))
+        rows = list(session.execute(_NEXT_KEYS_SQL, (lease, key)))
         for row in rows:
             yield row[1]
         if not rows:
@@ -77,18 +77,18 @@ def attached_keys(session: Session) -> Iterator[bytes]:
         lease, key = rows[-1]
 
 
-def grant(session: Session, lease: int, ttl_s: int) -> None:
+def insert_lease(session: SqlConnection, lease: int, ttl_s: int) -> None:
     """Insert a lease. The caller has checked that its id is unused."""
     list(session.execute("INSERT INTO leases(id, ttl_s) VALUES(?, ?)", (lease, ttl_s)))
 
 
-def remove(session: Session, lease: int) -> None:
+def delete_lease(session: SqlConnection, lease: int) -> None:
     """Delete a lease and its key attachments, but not the keys themselves."""
     list(session.execute("DELETE FROM lease_keys WHERE lease=?", (lease,)))
     list(session.execute("DELETE FROM leases WHERE id=?", (lease,)))
 
 
-def move(session: Session, key: bytes, old: int, new: int) -> None:
+def reattach_key(session: SqlConnection, key: bytes, old: int, new: int) -> None:
     """Detach a key from lease ``old`` and attach it to the existing lease ``new``; 0 means none."""
     if old:
         list(session.execute("DELETE FROM lease_keys WHERE lease=? AND key=?", (old, key)))

@@ -18,152 +18,170 @@ from typing import Final, Protocol, TypeVar
 
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import Caller
-from dqlite_py.http.grpc.messages import InPieces
+from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.kv import ranges
-from dqlite_py.kv.committed import both
-from dqlite_py.kv.counts import Counts, Sizes
-from dqlite_py.kv.encoded import EncodedRange, LongRange
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.ranges import Measured, Place, Rows
-from dqlite_py.kv.running_lists import RunningList
-from dqlite_py.kv.store import View
+from dqlite_py.kv.committed import gather_pair
+from dqlite_py.kv.counts import KeyCountCache, ResponseSizeCache
+from dqlite_py.kv.encoded import EncodedRangeResponse, LazyRangeResponse
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.ranges import EncodedRangeRows, RangeCursor, RangeMeasurement
+from dqlite_py.kv.running_lists import RangePin
+from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
 T = TypeVar("T")
-P = TypeVar("P", Measured, Rows)
-CHANGES_MAX: Final = 64  # limit on the assumed number of history rows per key when sizing a part
+P = TypeVar("P", RangeMeasurement, EncodedRangeRows)
+MAX_ROWS_PER_KEY: Final = (
+    64  # limit on the assumed number of history rows per key when sizing a part
+)
 _Request = rpc_pb2.RangeRequest
 
 
-class ReadInterval(Protocol):
+class AuthorizedRangeRead(Protocol):
     """A function that reads a key range after checking the caller's permission for it."""
 
     async def __call__(
         self,
-        query: Callable[[View], T],
+        query: Callable[[RevisionView], T],
         request: rpc_pb2.RangeRequest,
         caller: Caller | None,
     ) -> T:
         """Run ``query``. Raises AuthOldRevision if the caller's auth revision is out of date."""
 
 
-class _List:
+class _RangeScan:
     """The state of one large range response that is being sent."""
 
     def __init__(
-        self, request: _Request, caller: Caller | None, place: Place, replica: ReplicaPort
+        self, request: _Request, caller: Caller | None, cursor: RangeCursor, replica: ReplicaPort
     ) -> None:
         self.request = request
         self.caller = caller
-        self.place = place  # where the next read starts
-        self.running = RunningList(replica)
+        self.cursor = cursor  # where the next read starts
+        self.pin = RangePin(replica)
 
-    def section(self, start: bytes, end: bytes) -> tuple[_Request, Place]:
+    def subrange(self, start: bytes, end: bytes) -> tuple[_Request, RangeCursor]:
         """Return the request and the cursor that read only the keys from ``start`` to ``end``."""
         part = _Request()
         part.CopyFrom(self.request)
         part.range_end = end
-        return part, self.place._replace(start=start, sent=0)
+        return part, self.cursor._replace(start_key=start, keys_sent=0)
 
 
-class LongLists:
+class RangeStreamer:
     """Sends large range responses in parts, with bounded memory. Use it only on the event loop."""
 
     def __init__(
-        self, replica: ReplicaPort, machine: EtcdMachine, read: ReadInterval, counts: Counts
+        self,
+        replica: ReplicaPort,
+        machine: EtcdStateMachine,
+        read: AuthorizedRangeRead,
+        counts: KeyCountCache,
     ) -> None:
         self._replica = replica
         self._machine = machine
         self._read = read
         self._counts = counts
-        self._sizes = Sizes()
+        self._sizes = ResponseSizeCache()
 
-    async def answer(self, request: _Request, caller: Caller | None, start: Place) -> LongRange:
+    async def lazy_response(
+        self, request: _Request, caller: Caller | None, start: RangeCursor
+    ) -> LazyRangeResponse:
         """Measure a large response, and return an object that reads its keys on demand."""
         response = rpc_pb2.RangeResponse()
         response.header.revision = start.header_revision
-        asked = _List(request, caller, start, self._replica)
-        found = await self._measure(asked)
-        response.count = found.sent
-        if found.sent == request.limit:
-            count = partial(ranges.count, request, start.revision, found, counts=self._counts)
-            response.count = await self._read_on(asked, count)
-            response.more = response.count > found.sent
-        asked.place = start
+        scan = _RangeScan(request, caller, start, self._replica)
+        measured = await self._measure(scan)
+        response.count = measured.keys_sent
+        if measured.keys_sent == request.limit:
+            count = partial(
+                ranges.count_paged_range, request, start.revision, measured, counts=self._counts
+            )
+            response.count = await self._read_authorized(scan, count)
+            response.more = response.count > measured.keys_sent
+        scan.cursor = start
 
-        async def read() -> AsyncGenerator[InPieces, None]:
-            apart = ranges.CHUNK_BYTES // 2 * found.sent // (found.size_bytes + 1)
-            apart = min(apart, 2 * ranges.CHUNK_ROWS)
-            async with aclosing(self._parts(asked, ranges.next_rows, apart)) as parts:
+        async def read() -> AsyncGenerator[ChunkedMessage, None]:
+            stride = ranges.RANGE_CHUNK_BYTES // 2 * measured.keys_sent // (measured.size_bytes + 1)
+            stride = min(stride, 2 * ranges.RANGE_CHUNK_ROWS)
+            async with aclosing(self._scan(scan, ranges.read_next_rows, stride)) as parts:
                 async for together in parts:
-                    yield _joined(together)
-            await asked.running.ends()
+                    yield _concat_chunks(together)
+            await scan.pin.release()
 
-        return LongRange(response, found.size_bytes, read)
+        return LazyRangeResponse(response, measured.size_bytes, read)
 
-    async def _measure(self, asked: _List) -> Measured:
+    async def _measure(self, scan: _RangeScan) -> RangeMeasurement:
         """Return the encoded size, the key count and the last key of the complete response."""
-        request, revision = asked.request, asked.place.revision
-        await asked.running.goes_on(revision)
-        again = partial(ranges.measure_again, request, asked.place, sizes=self._sizes)
-        found = await self._read_on(asked, again)
-        if found is None:
+        request, revision = scan.request, scan.cursor.revision
+        await scan.pin.renew(revision)
+        from_cache = partial(ranges.measure_from_cache, request, scan.cursor, sizes=self._sizes)
+        measured = await self._read_authorized(scan, from_cache)
+        if measured is None:
             size_bytes, last = 0, b""
             # One row fewer than a read measures, so that the read can detect the end of its part.
-            async for parts in self._parts(asked, ranges.measure, ranges.MEASURED_ROWS - 1):
+            async for parts in self._scan(
+                scan, ranges.measure_next_rows, ranges.ROWS_PER_MEASUREMENT - 1
+            ):
                 size_bytes += sum(part.size_bytes for part in parts)
-                last = next((part.last for part in reversed(parts) if part.last), last)
-            found = Measured(size_bytes, asked.place.sent, last, None)
+                last = next((part.last_key for part in reversed(parts) if part.last_key), last)
+            measured = RangeMeasurement(size_bytes, scan.cursor.keys_sent, last, None)
         if request.limit <= 0:
-            self._sizes.note(request, revision, found.sent, found.size_bytes)
-        return found
+            self._sizes.put(request, revision, measured.keys_sent, measured.size_bytes)
+        return measured
 
-    async def stream(
+    async def send_stream(
         self,
         request: _Request,
         caller: Caller | None,
-        tell: Callable[[EncodedRange], Awaitable[None]],
+        send: Callable[[EncodedRangeResponse], Awaitable[None]],
     ) -> None:
         """Serve a RangeStream call, reading the next message only after ``send`` has returned.
 
         Compacted may be raised in the middle of the stream.
         """
-        asked = _List(request, caller, Place(request.key), self._replica)
-        query = partial(ranges.piece, request, asked.place, counts=self._counts)
-        piece = await self._read(query, request, caller)
-        while piece.then is not None:
-            asked.place = piece.then
-            await tell(piece.response)
-            apart = piece.then.sent // 2
-            async with aclosing(self._pairs(asked, ranges.next_rows, apart)) as pairs:
+        scan = _RangeScan(request, caller, RangeCursor(request.key), self._replica)
+        query = partial(ranges.read_stream_chunk, request, scan.cursor, counts=self._counts)
+        chunk = await self._read(query, request, caller)
+        while chunk.next_cursor is not None:
+            scan.cursor = chunk.next_cursor
+            await send(chunk.response)
+            stride = chunk.next_cursor.keys_sent // 2
+            async with aclosing(self._scan_in_pairs(scan, ranges.read_next_rows, stride)) as pairs:
                 async for parts in pairs:
-                    for part in _messages(parts):
-                        await tell(part)
-            await asked.running.goes_on(asked.place.revision)
-            query = partial(ranges.piece, request, asked.place, counts=self._counts)
-            piece = await self._read_on(asked, query)
-        await asked.running.ends()
-        await tell(piece.response)
+                    for part in _stream_messages(parts):
+                        await send(part)
+            await scan.pin.renew(scan.cursor.revision)
+            query = partial(ranges.read_stream_chunk, request, scan.cursor, counts=self._counts)
+            chunk = await self._read_authorized(scan, query)
+        await scan.pin.release()
+        await send(chunk.response)
 
-    async def _parts(
-        self, asked: _List, work: Callable[[_Request, Place, View], P], apart: int
+    async def _scan(
+        self,
+        scan: _RangeScan,
+        work: Callable[[_Request, RangeCursor, RevisionView], P],
+        stride: int,
     ) -> AsyncGenerator[tuple[P, ...], None]:
         """Apply ``work`` to the rest of the range, one or two parts at a time, and yield the
         results.
         """
-        async with aclosing(self._pairs(asked, work, apart)) as pairs:
+        async with aclosing(self._scan_in_pairs(scan, work, stride)) as pairs:
             async for parts in pairs:
                 yield parts
-        place: Place | None = asked.place
-        while place is not None:
-            await asked.running.goes_on(place.revision)
-            part = await self._read_on(asked, partial(work, asked.request, place))
-            asked.place, place = asked.place._replace(sent=part.sent), part.then
+        cursor: RangeCursor | None = scan.cursor
+        while cursor is not None:
+            await scan.pin.renew(cursor.revision)
+            part = await self._read_authorized(scan, partial(work, scan.request, cursor))
+            scan.cursor, cursor = scan.cursor._replace(keys_sent=part.keys_sent), part.next_cursor
             yield (part,)
 
-    async def _pairs(
-        self, asked: _List, work: Callable[[_Request, Place, View], P], apart: int
+    async def _scan_in_pairs(
+        self,
+        scan: _RangeScan,
+        work: Callable[[_Request, RangeCursor, RevisionView], P],
+        stride: int,
     ) -> AsyncGenerator[tuple[P, ...], None]:
         """Apply ``work`` to two parts concurrently, as long as two full parts of the range remain.
 
@@ -172,59 +190,61 @@ class LongLists:
         limit.
         """
         ends: deque[bytes] = deque()
-        usual = apart  # target number of keys per part; a key may have many history rows
-        while asked.request.limit <= 0 < apart:
-            place = asked.place
-            await asked.running.goes_on(place.revision)
+        usual = stride  # target number of keys per part; a key may have many history rows
+        while scan.request.limit <= 0 < stride:
+            cursor = scan.cursor
+            await scan.pin.renew(cursor.revision)
             if len(ends) < 2:
-                look = partial(ranges.keys_apart, asked.request, place, apart)
-                ends = deque(await self._read_on(asked, look))
+                find_splits = partial(ranges.find_split_keys, scan.request, cursor, stride)
+                ends = deque(await self._read_authorized(scan, find_splits))
             if len(ends) < 2:
                 return
             middle, end = ends.popleft(), ends.popleft()
-            found: tuple[P, ...] = await both(
-                self._read_on(asked, partial(work, *asked.section(place.start, middle))),
-                self._read_on(asked, partial(work, *asked.section(middle, end))),
+            parts: tuple[P, ...] = await gather_pair(
+                self._read_authorized(scan, partial(work, *scan.subrange(cursor.start, middle))),
+                self._read_authorized(scan, partial(work, *scan.subrange(middle, end))),
             )
-            if found[0].then is not None:
-                found = found[:1]
-            then, keys = found[-1].then, sum(part.sent for part in found)
-            if then is not None:  # the rows are larger than before, so the read stopped early
-                end, apart = then.start, found[-1].sent // 2
-                usual = apart
+            if parts[0].next_cursor is not None:
+                parts = parts[:1]
+            next_cursor, keys = parts[-1].next_cursor, sum(part.keys_sent for part in parts)
+            if (
+                next_cursor is not None
+            ):  # the rows are larger than before, so the read stopped early
+                end, stride = next_cursor.start, parts[-1].keys_sent // 2
+                usual = stride
                 ends.clear()
-            elif keys < usual and apart < CHANGES_MAX * usual:
-                apart *= 2
+            elif keys < usual and stride < MAX_ROWS_PER_KEY * usual:
+                stride *= 2
                 ends = deque(islice(ends, 1, None, 2))
-            asked.place = place._replace(start=end, sent=place.sent + keys)
-            yield found
+            scan.cursor = cursor._replace(start=end, keys_sent=cursor.keys_sent + keys)
+            yield parts
 
-    async def _read_on(self, asked: _List, query: Callable[[View], T]) -> T:
+    async def _read_authorized(self, scan: _RangeScan, query: Callable[[RevisionView], T]) -> T:
         """Run the next read of a response that has already started.
 
         A concurrent change of users or roles ends the response only if the caller has lost read
         permission.
         """
         while True:
-            caller = asked.caller
+            caller = scan.caller
             if caller is not None:
-                state = await self._machine.auth.known()
+                state = await self._machine.auth.committed_state()
                 caller = caller._replace(revision=max(caller.revision, state.revision))
             try:
-                return await self._read(query, asked.request, caller)
+                return await self._read(query, scan.request, caller)
             except AuthOldRevision:  # users or roles changed again
                 await asyncio.sleep(0)
 
 
-def _joined(parts: Iterable[Rows]) -> InPieces:
-    return InPieces(piece for part in parts for piece in part.pieces)
+def _concat_chunks(parts: Iterable[EncodedRangeRows]) -> ChunkedMessage:
+    return ChunkedMessage(chunk for part in parts for chunk in part.chunks)
 
 
-def _messages(parts: Sequence[Rows]) -> Iterator[EncodedRange]:
+def _stream_messages(parts: Sequence[EncodedRangeRows]) -> Iterator[EncodedRangeResponse]:
     """Combine parts into one stream message, or yield them separately if it would be too large."""
-    whole = EncodedRange(rpc_pb2.RangeResponse(), _joined(parts))
-    if len(parts) > 1 and whole.size_bytes > 2 * ranges.CHUNK_BYTES:
+    message = EncodedRangeResponse(rpc_pb2.RangeResponse(), _concat_chunks(parts))
+    if len(parts) > 1 and message.size_bytes > 2 * ranges.RANGE_CHUNK_BYTES:
         for part in parts:
-            yield from _messages((part,))
-    elif whole.size_bytes:
-        yield whole
+            yield from _stream_messages((part,))
+    elif message.size_bytes:
+        yield message

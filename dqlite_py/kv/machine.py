@@ -16,118 +16,120 @@ from typing import Any
 
 from dqlite_py import errors
 from dqlite_py.auth import tables as auth_tables
-from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.book import AuthCache
 from dqlite_py.auth.state import AuthState
 from dqlite_py.kv import commands, compaction, indexes, leases, permissions, store, txn
 from dqlite_py.kv.commands import (
-    MOST_LEASES,
-    NOTHING,
-    REVOKED,
-    TXN,
-    Activity,
-    Alarms,
-    Command,
-    Kind,
-    Note,
-    decode_note,
-    encode_note,
-    is_counted,
-    summed,
+    MAX_LISTED_LEASES,
+    REVOKED_TTL,
+    TXN_OP_MARKER,
+    ZERO_COUNTS,
+    AlarmSet,
+    KvCommand,
+    KvCommandKind,
+    KvEntryMetadata,
+    OperationCounts,
+    count_operations,
+    decode_kv_metadata,
+    encode_kv_metadata,
+    has_multiple_operations,
 )
-from dqlite_py.kv.running_lists import RunningLists
-from dqlite_py.kv.store import EVERYTHING, FIRST_REVISION, NEVER_COMPACTED, View, get_meta
+from dqlite_py.kv.running_lists import RangePinRegistry
+from dqlite_py.kv.store import FIRST_REVISION, NEVER_COMPACTED, UNBOUNDED_ID, RevisionView, get_meta
 from dqlite_py.kv.validation import has_put
 from dqlite_py.pb import rpc_pb2, sql_pb2
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 
-Mark = tuple[int, int, int, int, Alarms, int, int, AuthState, int]
+WriterStateMark = tuple[int, int, int, int, AlarmSet, int, int, AuthState, int]
 LeaseChanges = Sequence[tuple[int, int]] | None
 
-MOST_ALARMS = 30  # enough for both alarm types on every member of a large cluster
-STEP_PAGES = 128  # pages per step; moving a page also dirties the pages that point to it
+MAX_ALARMS = 30  # enough for both alarm types on every member of a large cluster
+DEFRAGMENT_STEP_PAGES = 128  # pages per step; moving a page also dirties the pages that point to it
 NO_DOWNGRADE = 0
 _MAJOR_SHIFT = 16
 _PART = r"[0-9A-Za-z.-]+"
 _VERSION = re.compile(rf"(\d{{1,4}})\.(\d{{1,4}})(?:\.\d+(?:-{_PART})?(?:\+{_PART})?)?", re.ASCII)
 
-_GROWING = frozenset((Kind.PUT, Kind.TXN, Kind.LEASE_GRANT, Kind.CREATE_INDEX))
-_STOPPED_BY_CORRUPTION = frozenset(
+_GROWING_KINDS = frozenset(
+    (KvCommandKind.PUT, KvCommandKind.TXN, KvCommandKind.LEASE_GRANT, KvCommandKind.CREATE_INDEX)
+)
+_KINDS_BLOCKED_BY_CORRUPTION = frozenset(
     (
-        *_GROWING,
-        Kind.DELETE_RANGE,
-        Kind.COMPACT,
-        Kind.LEASE_REVOKE,
-        Kind.LEASE_EXPIRE,
-        Kind.LEASE_EXPIRE_PART,
+        *_GROWING_KINDS,
+        KvCommandKind.DELETE_RANGE,
+        KvCommandKind.COMPACT,
+        KvCommandKind.LEASE_REVOKE,
+        KvCommandKind.LEASE_EXPIRE,
+        KvCommandKind.LEASE_EXPIRE_PART,
     )
 )
 
 
-class EtcdMachine:
+class EtcdStateMachine:
     """The state machine of the database that holds etcd's keys, leases, alarms and users."""
 
-    refuses_first = True
-    remembers = True
-    placed = intent = None
+    validates_before_writing = True
+    has_derived_state = True
+    on_results = write_intent = None
 
-    is_quick = staticmethod(commands.is_quick)
+    can_run_inline = staticmethod(commands.is_quick)
     encode_command = staticmethod(commands.encode_command)
     decode_command = staticmethod(commands.decode_command)
     encode_result = staticmethod(commands.encode_response)
     decode_result = staticmethod(commands.decode_response)
 
     def __init__(self) -> None:
-        self.auth = AuthBook()
+        self.auth = AuthCache()
         # Speculative state, owned by the writer thread.
-        self._keys = store.Changes()
+        self._keys = store.KeyWriter()
         self._compact_revision = NEVER_COMPACTED
-        self._compact_finished = NEVER_COMPACTED
-        self._pace = compaction.Pace()
-        self._alarms: Alarms = frozenset()
-        self._alarms_told: Alarms = frozenset()  # as of the last entry metadata
+        self._finished_compact_revision = NEVER_COMPACTED
+        self._step_size = compaction.CompactionStepSize()
+        self._alarms: AlarmSet = frozenset()
+        self._published_alarms: AlarmSet = frozenset()  # as of the last entry metadata
         self._lease_changes: list[tuple[int, int]] = []
         # Lease changes of batches executed here but not yet applied, each with its entry metadata.
-        self._leases_ahead: deque[tuple[bytes, tuple[tuple[int, int], ...]]] = deque()
+        self._unapplied_lease_changes: deque[tuple[bytes, tuple[tuple[int, int], ...]]] = deque()
         self._downgrade = NO_DOWNGRADE
         # Committed state, owned by the event loop.
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
-        self.compact_finished = NEVER_COMPACTED
-        self._stored_alarms: Alarms = frozenset()
-        self._disk_alarms: Alarms = frozenset()  # not stored: they last only while a disk is full
+        self.finished_compact_revision = NEVER_COMPACTED
+        self._stored_alarms: AlarmSet = frozenset()
+        self._disk_alarms: AlarmSet = frozenset()  # not stored: they last only while a disk is full
         self.downgrade_target = NO_DOWNGRADE
-        self.activity = NOTHING  # since the process started
-        self.lists = RunningLists()
+        self.operation_counts = ZERO_COUNTS  # since the process started
+        self.range_pins = RangePinRegistry()
         self.has_schema = False
         self._revision_listeners: list[Callable[[int], None]] = []
         self._lease_listeners: list[Callable[[LeaseChanges], None]] = []
         self._compaction_listeners: list[Callable[[], None]] = []
-        self._execute: dict[Kind, Callable[[Session, Any], Any]] = {
-            Kind.PUT: self._keys.put,
-            Kind.DELETE_RANGE: self._keys.delete_range,
-            Kind.TXN: self._txn,
-            Kind.COMPACT: self._compact,
-            Kind.COMPACT_STEP: self._compact_step,
-            Kind.COMPACT_HASH: self._compact_hash,
-            Kind.COMPACT_ROWS: self._compact_rows,
-            Kind.LEASE_GRANT: self._lease_grant,
-            Kind.LEASE_REVOKE: self._lease_revoke,
-            Kind.LEASE_EXPIRE: self._lease_revoke,
-            Kind.LEASE_EXPIRE_PART: self._lease_expire_part,
-            Kind.ALARM: self._alarm,
-            Kind.DEFRAGMENT_STEP: self._defragment_step,
-            Kind.DOWNGRADE: self._downgrade_change,
-            Kind.CREATE_INDEX: self._change_index,
-            Kind.DROP_INDEX: self._change_index,
+        self._execute: dict[KvCommandKind, Callable[[SqlConnection, Any], Any]] = {
+            KvCommandKind.PUT: self._keys.put,
+            KvCommandKind.DELETE_RANGE: self._keys.delete_range,
+            KvCommandKind.TXN: self._txn,
+            KvCommandKind.COMPACT: self._compact,
+            KvCommandKind.COMPACT_STEP: self._compact_step,
+            KvCommandKind.COMPACT_HASH: self._compact_hash,
+            KvCommandKind.COMPACT_ROWS: self._compact_rows,
+            KvCommandKind.LEASE_GRANT: self._lease_grant,
+            KvCommandKind.LEASE_REVOKE: self._lease_revoke,
+            KvCommandKind.LEASE_EXPIRE: self._lease_revoke,
+            KvCommandKind.LEASE_EXPIRE_PART: self._lease_expire_part,
+            KvCommandKind.ALARM: self._alarm,
+            KvCommandKind.DEFRAGMENT_STEP: self._defragment_step,
+            KvCommandKind.DOWNGRADE: self._downgrade_change,
+            KvCommandKind.CREATE_INDEX: self._change_index,
+            KvCommandKind.DROP_INDEX: self._change_index,
         }
 
     @property
-    def alarms(self) -> Alarms:
+    def alarms(self) -> AlarmSet:
         """The committed alarms, and NOSPACE for each member whose disk is full."""
         return self._stored_alarms | self._disk_alarms
 
     # --- subscriptions (event loop) ---------------------------------------------------------------
-    def subscribe(self, callback: Callable[[int], None]) -> None:
+    def subscribe_revision(self, callback: Callable[[int], None]) -> None:
         """Call ``callback(revision)`` whenever the committed revision advances; it must be fast."""
         self._revision_listeners.append(callback)
 
@@ -144,19 +146,21 @@ class EtcdMachine:
         self._compaction_listeners.append(callback)
 
     # --- writer thread ----------------------------------------------------------------------------
-    def open(self, session: Session, newest: bytes = b"") -> None:  # noqa: ARG002 (required by the interface)
+    def open(self, session: SqlConnection, newest: bytes = b"") -> None:  # noqa: ARG002 (required by the interface)
         """Create the tables if they are missing, and load the writer's counters from them."""
-        store.create(session)
+        store.create_tables(session)
         self._keys.reset(store.current_revision(session))
-        self._compact_revision = get_meta(session, store.COMPACT_REVISION, NEVER_COMPACTED)
-        self._compact_finished = get_meta(session, store.COMPACT_FINISHED, NEVER_COMPACTED)
-        self._alarms = self._alarms_told = _load_alarms(session)
-        self._downgrade = get_meta(session, store.DOWNGRADE_TARGET, NO_DOWNGRADE)
+        self._compact_revision = get_meta(session, store.META_COMPACT_REVISION, NEVER_COMPACTED)
+        self._finished_compact_revision = get_meta(
+            session, store.META_COMPACT_FINISHED, NEVER_COMPACTED
+        )
+        self._alarms = self._published_alarms = _load_alarms(session)
+        self._downgrade = get_meta(session, store.META_DOWNGRADE_TARGET, NO_DOWNGRADE)
         self._lease_changes = []
-        self._leases_ahead.clear()
-        self.auth.open(session)
+        self._unapplied_lease_changes.clear()
+        self.auth.load_writer_state(session)
 
-    def execute(self, session: Session, command: Command) -> Any:
+    def execute(self, session: SqlConnection, command: KvCommand) -> Any:
         """Execute one command on the leader and return its response.
 
         RequestRefused is raised before any row or counter changes, except for a request with more
@@ -166,137 +170,145 @@ class EtcdMachine:
         admitted it before it had applied the alarm.
         """
         kind, request = command.kind, command.request
-        if command.guard is not None and not self._is_wanted(request.ID, command.guard):
+        if command.guard is not None and not self._should_expire(request.ID, command.guard):
             return rpc_pb2.LeaseRevokeResponse(header=self._header())
         if self._alarms or self._disk_alarms:
             self._check_alarms(kind, request)
-        if self.auth.writing.enabled:
-            permissions.check_command(self.auth.writing, session, command)
-        if kind >= Kind.AUTH_ENABLE:
+        if self.auth.writer_state.enabled:
+            permissions.authorize_command(self.auth.writer_state, session, command)
+        if kind >= KvCommandKind.AUTH_ENABLE:
             return self._change_users(session, command)
-        self._keys.begin()
-        if command.update is not None:
-            answer = txn.update(command.update, self._latest(session), self._keys)
-            if answer is not None:
-                return answer
+        self._keys.begin_request()
+        if command.compare_and_put is not None:
+            response = txn.execute_compare_and_put(
+                command.compare_and_put, self._speculative_view(session), self._keys
+            )
+            if response is not None:
+                return response
         return self._execute[kind](session, request)
 
-    def _is_wanted(self, lease: int, guard: Callable[[], bool]) -> bool:
+    def _should_expire(self, lease: int, guard: Callable[[], bool]) -> bool:
         """Return whether a lease expiry is still valid, that is, the id was not granted again
         since.
 
         The guard sees only applied state, so the batches that are not yet applied are checked
         first.
         """
-        ahead = [changed for _, changed in tuple(self._leases_ahead)]
+        ahead = [changed for _, changed in tuple(self._unapplied_lease_changes)]
         for changed in (*ahead, self._lease_changes):
-            if any(one == lease and ttl_s != REVOKED for one, ttl_s in changed):
+            if any(one == lease and ttl_s != REVOKED_TTL for one, ttl_s in changed):
                 return False
         return guard()
 
-    def mark(self) -> Mark:
+    def save_counters(self) -> WriterStateMark:
         """Return a copy of the writer's counters, which ``restore`` can roll back to."""
         keys = self._keys
         return (
             keys.revision,
             self._compact_revision,
-            self._compact_finished,
+            self._finished_compact_revision,
             len(self._lease_changes),
             self._alarms,
             self._downgrade,
             len(keys.operations),
-            self.auth.writing,
-            keys.newest.changes,
+            self.auth.writer_state,
+            keys.latest_rows.change_count,
         )
 
-    def restore(self, mark: Mark) -> None:
+    def restore_counters(self, mark: WriterStateMark) -> None:
         """Roll the writer's counters back to a saved mark."""
         keys = self._keys
-        keys.revision, self._compact_revision, self._compact_finished = mark[:3]
+        keys.revision, self._compact_revision, self._finished_compact_revision = mark[:3]
         del self._lease_changes[mark[3] :]
         self._alarms, self._downgrade = mark[4:6]
         del keys.operations[mark[6] :]
-        self.auth.writing = mark[7]
-        keys.newest.back_to(mark[8])
+        self.auth.writer_state = mark[7]
+        keys.latest_rows.rollback_to(mark[8])
 
-    def note(self) -> bytes:
+    def entry_metadata(self) -> bytes:
         """Return the serialized entry metadata for the current batch, and start the next batch."""
         keys = self._keys
         changed, self._lease_changes = self._lease_changes, []
         operations, keys.operations = keys.operations, []
-        alarms = None if self._alarms == self._alarms_told else self._alarms
-        self._alarms_told = self._alarms
-        data = encode_note(
-            Note(
+        alarms = None if self._alarms == self._published_alarms else self._alarms
+        self._published_alarms = self._alarms
+        data = encode_kv_metadata(
+            KvEntryMetadata(
                 keys.revision,
                 self._compact_revision,
-                self._compact_finished,
-                tuple(changed) if len(changed) <= MOST_LEASES else None,
+                self._finished_compact_revision,
+                tuple(changed) if len(changed) <= MAX_LISTED_LEASES else None,
                 alarms,
                 self._downgrade,
-                None if self.auth.writing is self.auth.told else self.auth.note(),
-                summed(operations, changed),
+                None
+                if self.auth.writer_state is self.auth.last_published_state
+                else self.auth.publish_version(),
+                count_operations(operations, changed),
             )
         )
         if changed:
-            self._leases_ahead.append((data, tuple(changed)))
+            self._unapplied_lease_changes.append((data, tuple(changed)))
         return data
 
-    def _check_alarms(self, kind: Kind, request: object) -> None:
+    def _check_alarms(self, kind: KvCommandKind, request: object) -> None:
         raised = {alarm for _, alarm in self._alarms | self._disk_alarms}
-        if rpc_pb2.CORRUPT in raised and kind in _STOPPED_BY_CORRUPTION:
+        if rpc_pb2.CORRUPT in raised and kind in _KINDS_BLOCKED_BY_CORRUPTION:
             raise errors.CorruptCluster
-        if rpc_pb2.NOSPACE in raised and kind in _GROWING:
+        if rpc_pb2.NOSPACE in raised and kind in _GROWING_KINDS:
             if isinstance(request, rpc_pb2.TxnRequest) and not has_put(request):
                 return
             raise errors.NoSpace
 
-    def _change_users(self, session: Session, command: Command) -> Any:
+    def _change_users(self, session: SqlConnection, command: KvCommand) -> Any:
         """Execute a command that changes users, roles or tokens. Raises an AuthRefusal."""
         request = command.request
-        if command.kind is Kind.TOKEN_EXPIRE:
+        if command.kind is KvCommandKind.TOKEN_EXPIRE:
             auth_tables.delete_tokens(session, request.hashes)
             return rpc_pb2.AuthenticateResponse(header=self._header())
-        if command.kind is Kind.AUTHENTICATE:
-            self.auth.log_in(session, command.caller, bytes.fromhex(request.password))
+        if command.kind is KvCommandKind.AUTHENTICATE:
+            self.auth.store_token(session, command.caller, bytes.fromhex(request.password))
         else:
-            self.auth.change(session, request)
+            self.auth.apply_change(session, request)
         response = commands.empty_response(command.kind)
         response.header.revision = self._keys.revision
         return response
 
-    def _latest(self, session: Session) -> View:
+    def _speculative_view(self, session: SqlConnection) -> RevisionView:
         keys = self._keys
-        return View(session, EVERYTHING, keys.revision, self._compact_revision, keys.newest)
+        return RevisionView(
+            session, UNBOUNDED_ID, keys.revision, self._compact_revision, keys.latest_rows
+        )
 
-    def _txn(self, session: Session, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
-        response = txn.transact(request, self._latest(session), self._keys)
-        if is_counted(response):
-            self._keys.operations.append(TXN)
+    def _txn(self, session: SqlConnection, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
+        response = txn.execute_txn(request, self._speculative_view(session), self._keys)
+        if has_multiple_operations(response):
+            self._keys.operations.append(TXN_OP_MARKER)
         return response
 
     def _compact(
-        self, session: Session, request: rpc_pb2.CompactionRequest
+        self, session: SqlConnection, request: rpc_pb2.CompactionRequest
     ) -> rpc_pb2.CompactionResponse:
-        compaction.schedule(session, request.revision, self._compact_revision, self._keys.revision)
+        compaction.set_compact_revision(
+            session, request.revision, self._compact_revision, self._keys.revision
+        )
         self._compact_revision = request.revision
         return rpc_pb2.CompactionResponse(header=self._header())
 
     def _compact_step(
-        self, session: Session, request: rpc_pb2.CompactionRequest
+        self, session: SqlConnection, request: rpc_pb2.CompactionRequest
     ) -> rpc_pb2.CompactionResponse:
         self._require_compacted(request.revision)
-        if compaction.step(session, request.revision, self._pace):
-            self._compact_finished = max(self._compact_finished, request.revision)
+        if compaction.run_compaction_step(session, request.revision, self._step_size):
+            self._finished_compact_revision = max(self._finished_compact_revision, request.revision)
         return rpc_pb2.CompactionResponse(header=self._header())
 
     def _compact_rows(
-        self, session: Session, request: commands.CompactRows
+        self, session: SqlConnection, request: commands.CompactRowsRequest
     ) -> rpc_pb2.CompactionResponse:
         self._require_compacted(request.revision)
-        compaction.delete(session, request)
-        if request.are_last:
-            self._compact_finished = max(self._compact_finished, request.revision)
+        compaction.delete_listed_rows(session, request)
+        if request.is_final:
+            self._finished_compact_revision = max(self._finished_compact_revision, request.revision)
         return rpc_pb2.CompactionResponse(header=self._header())
 
     def _require_compacted(self, revision: int) -> None:
@@ -305,81 +317,83 @@ class EtcdMachine:
             raise errors.FutureRevision
 
     def _compact_hash(
-        self, session: Session, found: rpc_pb2.HashKVResponse
+        self, session: SqlConnection, result: rpc_pb2.HashKVResponse
     ) -> rpc_pb2.CompactionResponse:
         """Store the HashKV result for the compact revision that the result names."""
-        revision = found.hash_revision
-        store.remember_compaction(session, store.COMPACTED_HASH, revision, found.hash)
+        revision = result.hash_revision
+        store.set_compaction_meta(session, store.COMPACTION_HASH_PREFIX, revision, result.hash)
         return rpc_pb2.CompactionResponse(header=self._header())
 
     def _lease_grant(
-        self, session: Session, request: rpc_pb2.LeaseGrantRequest
+        self, session: SqlConnection, request: rpc_pb2.LeaseGrantRequest
     ) -> rpc_pb2.LeaseGrantResponse:
-        if leases.exists(session, request.ID):
+        if leases.lease_exists(session, request.ID):
             raise errors.LeaseExists
-        leases.grant(session, request.ID, request.TTL)
+        leases.insert_lease(session, request.ID, request.TTL)
         self._lease_changes.append((request.ID, request.TTL))
         return rpc_pb2.LeaseGrantResponse(header=self._header(), ID=request.ID, TTL=request.TTL)
 
     def _lease_revoke(
-        self, session: Session, request: rpc_pb2.LeaseRevokeRequest
+        self, session: SqlConnection, request: rpc_pb2.LeaseRevokeRequest
     ) -> rpc_pb2.LeaseRevokeResponse:
-        self._keys.revoke(session, request.ID)
-        self._lease_changes.append((request.ID, REVOKED))
+        self._keys.revoke_lease(session, request.ID)
+        self._lease_changes.append((request.ID, REVOKED_TTL))
         return rpc_pb2.LeaseRevokeResponse(header=self._header())
 
     def _lease_expire_part(
-        self, session: Session, request: rpc_pb2.LeaseRevokeRequest
+        self, session: SqlConnection, request: rpc_pb2.LeaseRevokeRequest
     ) -> rpc_pb2.LeaseRevokeResponse:
-        self._keys.revoke_some(session, request.ID)
+        self._keys.revoke_lease_partially(session, request.ID)
         return rpc_pb2.LeaseRevokeResponse(header=self._header())
 
-    def _alarm(self, session: Session, request: rpc_pb2.AlarmRequest) -> rpc_pb2.AlarmResponse:
+    def _alarm(
+        self, session: SqlConnection, request: rpc_pb2.AlarmRequest
+    ) -> rpc_pb2.AlarmResponse:
         """Activate or deactivate one alarm, and return the affected alarm in the response.
 
         Activating an active alarm also returns it. Nothing changes for the type NONE (etcd
         behaviour), for an unknown type (on which etcd exits), or if ``MAX_ALARMS`` alarms are
         already active.
         """
-        wanted, answer = (request.memberID, int(request.alarm)), Alarms()
-        bindings = (request.memberID.to_bytes(8, "big"), wanted[1])
+        alarm, affected = (request.memberID, int(request.alarm)), AlarmSet()
+        bindings = (request.memberID.to_bytes(8, "big"), alarm[1])
         if request.alarm not in (rpc_pb2.NOSPACE, rpc_pb2.CORRUPT):
             pass
-        elif request.action == rpc_pb2.AlarmRequest.ACTIVATE and len(self._alarms) < MOST_ALARMS:
+        elif request.action == rpc_pb2.AlarmRequest.ACTIVATE and len(self._alarms) < MAX_ALARMS:
             list(session.execute("INSERT OR IGNORE INTO alarms VALUES(?, ?)", bindings))
-            answer = Alarms({wanted})
-            self._alarms |= answer
+            affected = AlarmSet({alarm})
+            self._alarms |= affected
         elif request.action == rpc_pb2.AlarmRequest.DEACTIVATE:
             list(session.execute("DELETE FROM alarms WHERE member_id=? AND alarm=?", bindings))
-            answer = self._alarms & {wanted}
-            self._alarms -= answer
-        return rpc_pb2.AlarmResponse(header=self._header(), alarms=alarm_messages(answer))
+            affected = self._alarms & {alarm}
+            self._alarms -= affected
+        return rpc_pb2.AlarmResponse(header=self._header(), alarms=alarm_messages(affected))
 
     def _defragment_step(
-        self, session: Session, _request: rpc_pb2.DefragmentRequest
+        self, session: SqlConnection, _request: rpc_pb2.DefragmentRequest
     ) -> rpc_pb2.DefragmentResponse:
         """Shrink the database file by up to ``DEFRAGMENT_STEP_PAGES`` free pages."""
-        list(session.execute(f"PRAGMA incremental_vacuum({STEP_PAGES})"))
+        list(session.execute(f"PRAGMA incremental_vacuum({DEFRAGMENT_STEP_PAGES})"))
         return rpc_pb2.DefragmentResponse()  # no header (etcd behaviour)
 
     def _downgrade_change(
-        self, session: Session, request: rpc_pb2.DowngradeRequest
+        self, session: SqlConnection, request: rpc_pb2.DowngradeRequest
     ) -> rpc_pb2.DowngradeResponse:
         """Enable or cancel a downgrade. Cancelling when there is none succeeds (etcd behaviour)."""
         target = NO_DOWNGRADE
         if request.action == rpc_pb2.DowngradeRequest.ENABLE:
             if self._downgrade != NO_DOWNGRADE:
                 raise errors.DowngradeInProgress
-            target = downgrade_target(request.version)
+            target = parse_downgrade_target(request.version)
         if target != self._downgrade:
-            store.set_meta(session, store.DOWNGRADE_TARGET, target)
+            store.set_meta(session, store.META_DOWNGRADE_TARGET, target)
             self._downgrade = target
         return rpc_pb2.DowngradeResponse(header=self._header())
 
     def _change_index(
-        self, session: Session, request: sql_pb2.Statement
+        self, session: SqlConnection, request: sql_pb2.Statement
     ) -> sql_pb2.ExecuteResponse:
-        indexes.execute(session, request.sql)
+        indexes.execute_index_statement(session, request.sql)
         return sql_pb2.ExecuteResponse(version=self._keys.revision)
 
     def _header(self) -> rpc_pb2.ResponseHeader:
@@ -388,88 +402,94 @@ class EtcdMachine:
     # --- event loop -------------------------------------------------------------------------------
     def before_apply(self, note: bytes) -> None:
         """Advance the compact revision before the entry's deletions become visible to readers."""
-        self.compact_revision = max(self.compact_revision, decode_note(note).compact_revision)
+        self.compact_revision = max(
+            self.compact_revision, decode_kv_metadata(note).compact_revision
+        )
 
-    def applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (required by the interface)
+    def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (required by the interface)
         """Update the committed state from an applied entry's metadata, and notify subscribers."""
-        news = decode_note(note)
+        decoded = decode_kv_metadata(note)
         self.has_schema = True
-        if news.alarms is not None:
-            self._stored_alarms = news.alarms
-        if news.auth is not None:
-            self.auth.applied(news.auth)
-        self.downgrade_target = news.downgrade
-        self.activity = Activity(*map(add, self.activity, news.activity))
-        self._advance(news.revision, news.compact_revision, news.compact_finished)
-        if news.leases is None or news.leases:
-            ahead = self._leases_ahead
+        if decoded.alarms is not None:
+            self._stored_alarms = decoded.alarms
+        if decoded.auth_version is not None:
+            self.auth.on_applied(decoded.auth_version)
+        self.downgrade_target = decoded.downgrade_target
+        self.operation_counts = OperationCounts(
+            *map(add, self.operation_counts, decoded.operation_counts)
+        )
+        self._advance(decoded.revision, decoded.compact_revision, decoded.finished_compact_revision)
+        if decoded.leases is None or decoded.leases:
+            ahead = self._unapplied_lease_changes
             own = bool(ahead) and ahead[0][0] is note
             # The member that executed the batch has the full list. That is better than reloading
             # the table, which cannot show that a lease was revoked and granted again with the same
             # id.
-            changed = ahead[0][1] if own else news.leases
-            for tell_leases in self._lease_listeners:
-                tell_leases(changed)
+            changed = ahead[0][1] if own else decoded.leases
+            for listener in self._lease_listeners:
+                listener(changed)
             if own:
                 ahead.popleft()
 
-    def reloaded(self, session: Session) -> None:
+    def reload_state(self, session: SqlConnection) -> None:
         """Reload the committed state from the tables, after startup or a snapshot installation."""
-        self.has_schema = store.exists(session)
+        self.has_schema = store.has_tables(session)
         if not self.has_schema:
             return
         self._stored_alarms = _load_alarms(session)
-        self.auth.reloaded(session)
-        self.downgrade_target = get_meta(session, store.DOWNGRADE_TARGET, NO_DOWNGRADE)
+        self.auth.reload(session)
+        self.downgrade_target = get_meta(session, store.META_DOWNGRADE_TARGET, NO_DOWNGRADE)
         self._advance(
             store.current_revision(session),
-            get_meta(session, store.COMPACT_REVISION, NEVER_COMPACTED),
-            get_meta(session, store.COMPACT_FINISHED, NEVER_COMPACTED),
+            get_meta(session, store.META_COMPACT_REVISION, NEVER_COMPACTED),
+            get_meta(session, store.META_COMPACT_FINISHED, NEVER_COMPACTED),
         )
-        for tell_leases in self._lease_listeners:
-            tell_leases(None)
+        for listener in self._lease_listeners:
+            listener(None)
 
-    def disks_full(self, member_ids: frozenset[int]) -> None:
+    def set_full_members(self, member_ids: frozenset[int]) -> None:
         """Set the members whose disk is full; each gets a NOSPACE alarm that is not stored."""
         self._disk_alarms = frozenset((each, int(rpc_pb2.NOSPACE)) for each in member_ids)
 
-    def quota_changed(self, quota_bytes: int) -> None:
+    def set_quota(self, quota_bytes: int) -> None:
         """Ignore the replicated quota: each member has its own quota setting for this database."""
 
     def _advance(self, revision: int, compact_revision: int, compact_finished: int) -> None:
-        compacting = compact_revision > compact_finished or compact_finished > self.compact_finished
+        compacting = (
+            compact_revision > compact_finished or compact_finished > self.finished_compact_revision
+        )
         self.compact_revision = max(self.compact_revision, compact_revision)
-        self.compact_finished = max(self.compact_finished, compact_finished)
+        self.finished_compact_revision = max(self.finished_compact_revision, compact_finished)
         if revision > self.revision:
             self.revision = revision
-            for tell_revision in self._revision_listeners:
-                tell_revision(revision)
+            for on_revision in self._revision_listeners:
+                on_revision(revision)
         if compacting:
-            for tell_compaction in self._compaction_listeners:
-                tell_compaction()
+            for on_compaction in self._compaction_listeners:
+                on_compaction()
 
 
-def _load_alarms(session: Session) -> Alarms:
+def _load_alarms(session: SqlConnection) -> AlarmSet:
     rows = session.execute("SELECT member_id, alarm FROM alarms")
     return frozenset((int.from_bytes(row[0], "big"), row[1]) for row in rows)
 
 
-def alarm_messages(raised: Alarms) -> list[rpc_pb2.AlarmMember]:
+def alarm_messages(raised: AlarmSet) -> list[rpc_pb2.AlarmMember]:
     """Convert alarms to AlarmMember messages, ordered by member id and type."""
     return [rpc_pb2.AlarmMember(memberID=member, alarm=alarm) for member, alarm in sorted(raised)]  # type: ignore[arg-type]
 
 
-def downgrade_target(version: str) -> int:
+def parse_downgrade_target(version: str) -> int:
     """Parse a version, X.Y or X.Y.Z, into an integer downgrade target. The patch level is ignored.
 
     Raises WrongDowngradeVersion.
     """
-    found = _VERSION.fullmatch(version)
-    if found is None:
+    matched = _VERSION.fullmatch(version)
+    if matched is None:
         raise errors.WrongDowngradeVersion
-    return int(found[1]) << _MAJOR_SHIFT | int(found[2])
+    return int(matched[1]) << _MAJOR_SHIFT | int(matched[2])
 
 
-def shown_version(target: int) -> str:
+def format_downgrade_target(target: int) -> str:
     """Format a downgrade target as "X.Y.0", or as an empty string if there is none."""
     return f"{target >> _MAJOR_SHIFT}.{target & (1 << _MAJOR_SHIFT) - 1}.0" if target else ""

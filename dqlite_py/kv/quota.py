@@ -12,54 +12,56 @@ from collections.abc import Iterable
 from typing import NoReturn
 
 from dqlite_py import errors
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
 logger = logging.getLogger(__name__)
 
 PUT_OVERHEAD_BYTES = 256
-GRANTED_PART = 1024  # requests may use 1/1024 of the free quota before the size is checked again
-LEASE_BYTES = 64
+ALLOWANCE_DIVISOR = (
+    1024  # requests may use 1/1024 of the free quota before the size is checked again
+)
+LEASE_COST_BYTES = 64
 
 
-class Quota:
+class StorageQuota:
     """Checks requests against the database size limit. A negative limit disables the check."""
 
-    def __init__(self, replica: ReplicaPort, machine: EtcdMachine, limit_bytes: int) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, limit_bytes: int) -> None:
         self._replica = replica
         self._machine = machine
         self._limit_bytes = limit_bytes
         # Bytes that may be admitted without checking the database size again.
-        self._granted_bytes = 0
-        self._raising = False
+        self._allowance_bytes = 0
+        self._is_raising_alarm = False
 
-    def fits(self, cost_bytes: int) -> bool:
+    def has_space_for(self, cost_bytes: int) -> bool:
         """Return whether a request of this cost fits in the quota. A cost of 0 always fits.
 
         Requests that were admitted but are not yet applied do not count, so the quota can be
         exceeded slightly (etcd behaviour). Writes through other members between two checks of the
         size can also exceed it; see ``ALLOWANCE_DIVISOR``.
         """
-        if cost_bytes <= self._granted_bytes:
-            self._granted_bytes -= cost_bytes
+        if cost_bytes <= self._allowance_bytes:
+            self._allowance_bytes -= cost_bytes
             return True
         if self._limit_bytes < 0 or not cost_bytes:
             return True
-        room_bytes = self._limit_bytes - self._replica.db_size_bytes
-        self._granted_bytes = max(0, room_bytes) // GRANTED_PART
-        return cost_bytes < room_bytes
+        free_bytes = self._limit_bytes - self._replica.db_size_bytes
+        self._allowance_bytes = max(0, free_bytes) // ALLOWANCE_DIVISOR
+        return cost_bytes < free_bytes
 
-    async def refuse(self) -> NoReturn:
+    async def raise_no_space(self) -> NoReturn:
         """Activate this member's NOSPACE alarm if that is not done yet, then raise NoSpace."""
         own = (self._replica.member_id, int(rpc_pb2.NOSPACE))
-        if own not in self._machine.alarms and not self._raising:
-            self._raising = True
+        if own not in self._machine.alarms and not self._is_raising_alarm:
+            self._is_raising_alarm = True
             try:
                 await self._raise_alarm()
             finally:
-                self._raising = False
+                self._is_raising_alarm = False
         raise errors.NoSpace
 
     async def _raise_alarm(self) -> None:
@@ -69,7 +71,7 @@ class Quota:
             alarm=rpc_pb2.NOSPACE,
         )
         try:
-            await self._replica.write(Command(Kind.ALARM, alarm))
+            await self._replica.write(KvCommand(KvCommandKind.ALARM, alarm))
         except errors.DqliteError as failure:
             # The request is refused anyway, and the next request retries the alarm.
             logger.warning("the alarm NOSPACE could not be raised", extra={"reason": str(failure)})

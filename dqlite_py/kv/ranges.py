@@ -13,29 +13,29 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dqlite_py import errors
-from dqlite_py.http.grpc.messages import InPieces
+from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.kv import plain_rows, store, validation
-from dqlite_py.kv.counts import Counts, Sizes
-from dqlite_py.kv.encoded import ROW_BYTES, EncodedRange, Encoder
-from dqlite_py.kv.store import Row, View, key_value
+from dqlite_py.kv.counts import KeyCountCache, ResponseSizeCache
+from dqlite_py.kv.encoded import ROW_OVERHEAD_BYTES, EncodedRangeResponse, RangeEncoder
+from dqlite_py.kv.store import KeyRow, RevisionView, to_key_value
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 
-CHUNK_BYTES = 1024 * 1024  # a chunk ends with the row that exceeds this size
-CHUNK_ROWS = 5000
-FEW_TOGETHER = 16  # rows per bulk query, which is wasted if any one row cannot be encoded
-MANY_TOGETHER = 512
-HELD_BYTES = 4 * 1024 * 1024  # a larger response is read as the client consumes it
-FEWER = 8  # divides the batch size after a bulk query has failed
-TIMES_USUAL = 4  # a row in a batch may be this many times the usual size
-FIRST_ROWS = 64  # rows read first, to estimate the size of the response
-KEYS_APART = 16
-MEASURED_ROWS = 12_000  # more rows per read means that more of them share a page
+RANGE_CHUNK_BYTES = 1024 * 1024  # a chunk ends with the row that exceeds this size
+RANGE_CHUNK_ROWS = 5000
+MIN_BULK_ROWS = 16  # rows per bulk query, which is wasted if any one row cannot be encoded
+MAX_BULK_ROWS = 512
+MAX_BUFFERED_RESPONSE_BYTES = 4 * 1024 * 1024  # a larger response is read as the client consumes it
+BULK_SHRINK_FACTOR = 8  # divides the batch size after a bulk query has failed
+MAX_ROW_SIZE_RATIO = 4  # a row in a batch may be this many times the usual size
+SIZE_SAMPLE_ROWS = 64  # rows read first, to estimate the size of the response
+SPLIT_KEYS_PER_READ = 16
+ROWS_PER_MEASUREMENT = 12_000  # more rows per read means that more of them share a page
 
 _Request = rpc_pb2.RangeRequest
-_LIMIT_MAX = (1 << 63) - 2  # the limit plus one must fit in an SQLite integer
+_MAX_LIMIT = (1 << 63) - 2  # the limit plus one must fit in an SQLite integer
 
-_SORT_KEYS: dict[int, Callable[[Row], Any]] = {
+_SORT_KEYS: dict[int, Callable[[KeyRow], Any]] = {
     _Request.KEY: lambda row: row.key,
     _Request.VERSION: lambda row: row.version,
     _Request.CREATE: lambda row: row.create_revision,
@@ -44,7 +44,7 @@ _SORT_KEYS: dict[int, Callable[[Row], Any]] = {
 }
 
 
-def execute(request: rpc_pb2.RangeRequest, view: View) -> rpc_pb2.RangeResponse:
+def execute_range(request: rpc_pb2.RangeRequest, view: RevisionView) -> rpc_pb2.RangeResponse:
     """Execute a valid range request on ``view``. In the header only the revision is set.
 
     Raises FutureRevision or Compacted if the requested revision cannot be read. The response's
@@ -56,30 +56,32 @@ def execute(request: rpc_pb2.RangeRequest, view: View) -> rpc_pb2.RangeResponse:
     ):  # a plain read of one key, the common case; the general code takes twice as long
         response = rpc_pb2.RangeResponse()
         response.header.revision = view.revision
-        row = store.find(view.session, request.key, view.bound, with_value=True)
+        row = store.find_key(view.session, request.key, view.id_bound, with_value=True)
         if row is not None:
             response.count = 1
             response.kvs.add(  # built in place, to avoid a copy
                 key=row.key,
                 create_revision=row.create_revision,
-                mod_revision=row.id >> store.MAIN_SHIFT,
+                mod_revision=row.id >> store.MAIN_REVISION_SHIFT,
                 version=row.version,
                 lease=row.lease,
                 value=row.value or b"",
             )
         return response
-    response, rows = _answer(request, view)
-    response.kvs.extend(map(key_value, rows))
+    response, rows = _select_rows(request, view)
+    response.kvs.extend(map(to_key_value, rows))
     return response
 
 
-def _answer(request: rpc_pb2.RangeRequest, view: View) -> tuple[rpc_pb2.RangeResponse, list[Row]]:
+def _select_rows(
+    request: rpc_pb2.RangeRequest, view: RevisionView
+) -> tuple[rpc_pb2.RangeResponse, list[KeyRow]]:
     """Return the response without its keys, and the rows that belong in it."""
-    session, bound = view.session, _bound(request, view)
+    session, bound = view.session, _id_bound(request, view)
     response = rpc_pb2.RangeResponse()
     response.header.revision = view.revision
     if request.count_only:
-        response.count = store.count(session, request.key, request.range_end, bound)
+        response.count = store.count_keys(session, request.key, request.range_end, bound)
         return response, []
     rows, size = _fetch(request, session, bound)
     if len(rows) > 1:
@@ -88,59 +90,68 @@ def _answer(request: rpc_pb2.RangeRequest, view: View) -> tuple[rpc_pb2.RangeRes
             response.more = True
             del rows[request.limit :]
     if size is None:
-        size = store.count(session, request.key, request.range_end, bound)
+        size = store.count_keys(session, request.key, request.range_end, bound)
     response.count = size
     if request.keys_only and request.sort_target == _Request.VALUE:
         rows = [row._replace(value=None) for row in rows]
     return response, rows
 
 
-def execute_large(
-    request: rpc_pb2.RangeRequest, view: View, counts: Counts, most_bytes: int = sys.maxsize
-) -> rpc_pb2.RangeResponse | EncodedRange | Place:
+def execute_encoded_range(
+    request: rpc_pb2.RangeRequest,
+    view: RevisionView,
+    counts: KeyCountCache,
+    max_bytes: int = sys.maxsize,
+) -> rpc_pb2.RangeResponse | EncodedRangeResponse | RangeCursor:
     """Execute a range request like ``execute_range``, but serialize a large response into chunks.
 
     If the response would exceed ``max_bytes``, only a cursor to its start is returned, unless
     sorting or filtering needs all rows in memory anyway. ``counts`` caches the key counts of
     paginated lists.
     """
-    if not _is_plain(request):
-        response, rows = _answer(request, view)
-        return _encoder(rows).answer(response)
-    bound = _bound(request, view)
+    if not _is_key_order_scan(request):
+        response, rows = _select_rows(request, view)
+        return _encode_rows(rows).build_response(response)
+    bound = _id_bound(request, view)
     response = rpc_pb2.RangeResponse()
     response.header.revision = view.revision
     if request.count_only:
-        response.count = counts.count(view, request.key, request.range_end, bound)
+        response.count = counts.count_keys(view, request.key, request.range_end, bound)
         return response
-    place = Place(request.key, 0, max(request.revision, 0) or view.revision, view.revision)
-    looks_first = request.limit <= 0 and most_bytes < sys.maxsize
-    found = _read_on(request, place, view, FIRST_ROWS if looks_first else sys.maxsize, most_bytes)
-    if looks_first and found.then is not None:
-        if _seems_longer(request, found, view, bound, most_bytes):
-            return place
-        found = _read_on(request, place, view, sys.maxsize, most_bytes)
-    if found.then is not None:
-        return place
-    response.more, response.count = found.more, found.sent
-    if found.more:
-        response.count = counts.count(view, request.key, request.range_end, bound)
-        left = response.count - found.sent
-        counts.note(found.last + b"\0", request.range_end, bound, left)
-    return found.rows.answer(response)
+    cursor = RangeCursor(request.key, 0, max(request.revision, 0) or view.revision, view.revision)
+    samples_first = request.limit <= 0 and max_bytes < sys.maxsize
+    scan = _scan(
+        request, cursor, view, SIZE_SAMPLE_ROWS if samples_first else sys.maxsize, max_bytes
+    )
+    if samples_first and scan.next_cursor is not None:
+        if _likely_exceeds(request, scan, view, bound, max_bytes):
+            return cursor
+        scan = _scan(request, cursor, view, sys.maxsize, max_bytes)
+    if scan.next_cursor is not None:
+        return cursor
+    response.more, response.count = scan.more, scan.keys_sent
+    if scan.more:
+        response.count = counts.count_keys(view, request.key, request.range_end, bound)
+        left = response.count - scan.keys_sent
+        counts.put(scan.last_key + b"\0", request.range_end, bound, left)
+    return scan.rows.build_response(response)
 
 
-def _seems_longer(
-    request: rpc_pb2.RangeRequest, first: _Read, view: View, bound: int, most_bytes: int
+def _likely_exceeds(
+    request: rpc_pb2.RangeRequest,
+    first: _ScanResult,
+    view: RevisionView,
+    bound: int,
+    max_bytes: int,
 ) -> bool:
     """Estimate from the first rows whether the response would exceed ``max_bytes``."""
-    fitting = most_bytes * first.sent // first.rows.size_bytes
+    fitting = max_bytes * first.keys_sent // first.rows.size_bytes
     keys = fitting + fitting // 4 + 1
-    return store.has_as_many(view.session, request.key, request.range_end, bound, keys)
+    return store.has_min_keys(view.session, request.key, request.range_end, bound, keys)
 
 
-def _encoder(rows: list[Row]) -> Encoder:
-    encoder = Encoder()
+def _encode_rows(rows: list[KeyRow]) -> RangeEncoder:
+    encoder = RangeEncoder()
     rows.reverse()  # pop from the end, so that each row is freed once it is encoded
     while rows:
         encoder.add(rows.pop())
@@ -148,14 +159,14 @@ def _encoder(rows: list[Row]) -> Encoder:
     return encoder
 
 
-def _bound(request: rpc_pb2.RangeRequest, view: View) -> int:
+def _id_bound(request: rpc_pb2.RangeRequest, view: RevisionView) -> int:
     if request.revision <= 0:
-        return view.bound
-    check_revision(view, request.revision)
-    return store.bound(request.revision)
+        return view.id_bound
+    require_readable_revision(view, request.revision)
+    return store.row_id_bound(request.revision)
 
 
-def check_revision(view: View, revision: int) -> None:
+def require_readable_revision(view: RevisionView, revision: int) -> None:
     """Raise FutureRevision or Compacted unless ``revision`` can be read in ``view``."""
     if revision > view.revision:
         raise errors.FutureRevision
@@ -163,34 +174,34 @@ def check_revision(view: View, revision: int) -> None:
         raise errors.Compacted
 
 
-def _check_rows(view: View, revision: int) -> None:
+def _check_rows_exist(view: RevisionView, revision: int) -> None:
     """Raise Compacted if compaction has started to delete rows that ``revision`` needs.
 
     This check is for a response in progress. A new request is refused earlier, as soon as a later
     compact revision is committed.
     """
-    if store.get_meta(view.session, store.COMPACT_STARTED, store.NEVER_COMPACTED) > revision:
+    if store.get_meta(view.session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED) > revision:
         raise errors.Compacted
 
 
 def _fetch(
-    request: rpc_pb2.RangeRequest, session: Session, bound: int
-) -> tuple[list[Row], int | None]:
+    request: rpc_pb2.RangeRequest, session: SqlConnection, bound: int
+) -> tuple[list[KeyRow], int | None]:
     """Return the rows that pass the filters, and the range's key count if all rows were read."""
     filtered = _is_filtered(request)
     # etcd behaviour: without a sort order or a filter, the limit is applied in key order, even if a
     # sort target then reorders the result. One extra row shows whether there are more.
     everything = request.limit <= 0 or filtered or request.sort_order != _Request.NONE
-    limit = -1 if everything else min(request.limit, _LIMIT_MAX) + 1
+    limit = -1 if everything else min(request.limit, _MAX_LIMIT) + 1
     with_value = not request.keys_only or request.sort_target == _Request.VALUE
     rows = list(
-        store.select(
+        store.select_range(
             session, request.key, request.range_end, bound, limit=limit, with_value=with_value
         )
     )
     size = len(rows) if everything or len(rows) < limit else None
     if filtered:
-        rows = [row for row in rows if _passes(request, row)]
+        rows = [row for row in rows if _matches_filters(request, row)]
     return rows, size
 
 
@@ -203,13 +214,13 @@ def _is_filtered(request: rpc_pb2.RangeRequest) -> bool:
     )
 
 
-def _is_plain(request: rpc_pb2.RangeRequest) -> bool:
+def _is_key_order_scan(request: rpc_pb2.RangeRequest) -> bool:
     """Return whether the response lists rows in ascending key order without any filter."""
     in_order = request.sort_target == _Request.KEY and request.sort_order != _Request.DESCEND
     return in_order and not _is_filtered(request)
 
 
-def _passes(request: rpc_pb2.RangeRequest, row: Row) -> bool:
+def _matches_filters(request: rpc_pb2.RangeRequest, row: KeyRow) -> bool:
     mod, create = row.mod_revision, row.create_revision
     if request.max_mod_revision and mod > request.max_mod_revision:
         return False
@@ -218,7 +229,7 @@ def _passes(request: rpc_pb2.RangeRequest, row: Row) -> bool:
     return mod >= request.min_mod_revision and create >= request.min_create_revision
 
 
-def _sorted(request: rpc_pb2.RangeRequest, rows: list[Row]) -> list[Row]:
+def _sorted(request: rpc_pb2.RangeRequest, rows: list[KeyRow]) -> list[KeyRow]:
     if request.sort_target == _Request.KEY and request.sort_order != _Request.DESCEND:
         return rows
     descending = request.sort_order == _Request.DESCEND
@@ -226,38 +237,38 @@ def _sorted(request: rpc_pb2.RangeRequest, rows: list[Row]) -> list[Row]:
 
 
 # --- reading in chunks ----------------------------------------------------------------------------
-class Place(NamedTuple):
+class RangeCursor(NamedTuple):
     """The position of a range response that is read in several transactions."""
 
-    start: bytes  # the first key that has not been read yet
-    sent: int = 0
+    start_key: bytes  # the first key that has not been read yet
+    keys_sent: int = 0
     revision: int = 0  # the revision being read; 0 until the first read fixes it
     header_revision: int = 0  # the store's revision when the response started
 
 
-class Piece(NamedTuple):
+class RangeStreamChunk(NamedTuple):
     """One message of a RangeStream, and the cursor for the next (None after the last message)."""
 
-    response: EncodedRange
-    then: Place | None
+    response: EncodedRangeResponse
+    next_cursor: RangeCursor | None
 
 
-class _Read(NamedTuple):
+class _ScanResult(NamedTuple):
     """The result of one scan: the encoded rows, the last key, and the total of keys sent so far."""
 
-    rows: Encoder
-    last: bytes
-    sent: int
+    rows: RangeEncoder
+    last_key: bytes
+    keys_sent: int
     more: bool  # the range has keys beyond the request's limit
-    then: Place | None  # set if the scan stopped at a size limit before the end
+    next_cursor: RangeCursor | None  # set if the scan stopped at a size limit before the end
 
 
-def check_streamed(request: rpc_pb2.RangeRequest) -> None:
+def validate_range_stream(request: rpc_pb2.RangeRequest) -> None:
     """Validate a RangeStream request.
 
     Besides the errors of a Range, this raises StreamedOrder or StreamedFilter, as etcd 3.7 does.
     """
-    validation.check_range(request)
+    validation.validate_range(request)
     if request.sort_order == _Request.DESCEND or (
         request.sort_order != _Request.NONE and request.sort_target != _Request.KEY
     ):
@@ -266,173 +277,198 @@ def check_streamed(request: rpc_pb2.RangeRequest) -> None:
         raise errors.StreamedFilter
 
 
-def piece(request: rpc_pb2.RangeRequest, place: Place, view: View, counts: Counts) -> Piece:
+def read_stream_chunk(
+    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, counts: KeyCountCache
+) -> RangeStreamChunk:
     """Read the next message of a RangeStream. Only the last has the header, ``count`` and ``more``.
 
     Merged together, the messages equal the response to the same Range (etcd behaviour). Raises
     FutureRevision or Compacted.
     """
-    if not _is_plain(request):  # sorting needs all rows at once
-        whole, ordered = _answer(request, view)
-        encoder = _encoder(ordered)
-        encoder.response.MergeFrom(whole)
-        return Piece(EncodedRange(encoder.response, encoder.pieces), None)
-    revision = place.revision or max(request.revision, 0) or view.revision
-    if place.revision:
-        _check_rows(view, revision)
+    if not _is_key_order_scan(request):  # sorting needs all rows at once
+        summary, ordered = _select_rows(request, view)
+        encoder = _encode_rows(ordered)
+        encoder.response.MergeFrom(summary)
+        return RangeStreamChunk(EncodedRangeResponse(encoder.response, encoder.chunks), None)
+    revision = cursor.revision or max(request.revision, 0) or view.revision
+    if cursor.revision:
+        _check_rows_exist(view, revision)
     else:
-        check_revision(view, revision)
-    place = place._replace(
-        revision=revision, header_revision=place.header_revision or view.revision
+        require_readable_revision(view, revision)
+    cursor = cursor._replace(
+        revision=revision, header_revision=cursor.header_revision or view.revision
     )
-    found, rows = None, Encoder()
+    scan, rows = None, RangeEncoder()
     if not request.count_only:
-        found = _read_on(request, place, view, CHUNK_ROWS, CHUNK_BYTES)
-        rows = found.rows
-        if found.then is not None:
-            return Piece(EncodedRange(rows.response, rows.pieces), found.then)
+        scan = _scan(request, cursor, view, RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES)
+        rows = scan.rows
+        if scan.next_cursor is not None:
+            return RangeStreamChunk(
+                EncodedRangeResponse(rows.response, rows.chunks), scan.next_cursor
+            )
     response = rows.response
-    response.header.revision = place.header_revision
-    if found is None or found.more:
+    response.header.revision = cursor.header_revision
+    if scan is None or scan.more:
         key, range_end = request.key, request.range_end
-        response.count = counts.count(view, key, range_end, store.bound(revision))
-        response.more = found is not None
+        response.count = counts.count_keys(view, key, range_end, store.row_id_bound(revision))
+        response.more = scan is not None
     else:  # every key of the range was sent
-        response.count = found.sent
-    return Piece(EncodedRange(response, rows.pieces), None)
+        response.count = scan.keys_sent
+    return RangeStreamChunk(EncodedRangeResponse(response, rows.chunks), None)
 
 
-class Rows(NamedTuple):
+class EncodedRangeRows(NamedTuple):
     """A run of fully encoded rows of a range response, and the cursor for the next run."""
 
-    pieces: InPieces
-    sent: int  # total for the response, including these rows
-    then: Place | None
+    chunks: ChunkedMessage
+    keys_sent: int  # total for the response, including these rows
+    next_cursor: RangeCursor | None
 
 
-def next_rows(request: rpc_pb2.RangeRequest, place: Place, view: View) -> Rows:
+def read_next_rows(
+    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView
+) -> EncodedRangeRows:
     """Read and encode the next rows of a range response that has already started."""
-    _check_rows(view, place.revision)
+    _check_rows_exist(view, cursor.revision)
     # The limits have headroom, so that a part that was sized for one chunk fits in one read.
-    found = _read_on(request, place, view, 2 * CHUNK_ROWS, CHUNK_BYTES + CHUNK_BYTES // 4)
-    return Rows(found.rows.all_pieces(), found.sent, found.then)
+    scan = _scan(
+        request, cursor, view, 2 * RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES + RANGE_CHUNK_BYTES // 4
+    )
+    return EncodedRangeRows(scan.rows.encode_all(), scan.keys_sent, scan.next_cursor)
 
 
-def keys_apart(request: rpc_pb2.RangeRequest, place: Place, apart: int, view: View) -> list[bytes]:
+def find_split_keys(
+    request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: int, view: RevisionView
+) -> list[bytes]:
     """Return keys that split the rest of a range into parts of ``stride`` history rows each."""
-    found, start = list[bytes](), place.start
-    while len(found) < KEYS_APART:
-        behind = store.key_behind(view.session, start, request.range_end, apart)
-        if behind is None:
+    split_keys, start = list[bytes](), cursor.start_key
+    while len(split_keys) < SPLIT_KEYS_PER_READ:
+        split_key = store.key_after_rows(view.session, start, request.range_end, stride)
+        if split_key is None:
             break
-        start = behind
-        found.append(start)
-    return found
+        start = split_key
+        split_keys.append(start)
+    return split_keys
 
 
-def count(
-    request: rpc_pb2.RangeRequest, revision: int, end: Measured, view: View, counts: Counts
+def count_paged_range(
+    request: rpc_pb2.RangeRequest,
+    revision: int,
+    end: RangeMeasurement,
+    view: RevisionView,
+    counts: KeyCountCache,
 ) -> int:
     """Return the key count of a paginated range at ``revision``, and cache it for the next page.
 
     ``end`` is the measurement of the current page. Raises Compacted.
     """
-    _check_rows(view, revision)
-    bound = store.bound(revision)
-    size = counts.count(view, request.key, request.range_end, bound)
-    counts.note(end.last + b"\0", request.range_end, bound, size - end.sent)
+    _check_rows_exist(view, revision)
+    bound = store.row_id_bound(revision)
+    size = counts.count_keys(view, request.key, request.range_end, bound)
+    counts.put(end.last_key + b"\0", request.range_end, bound, size - end.keys_sent)
     return size
 
 
-def _read_on(
-    request: rpc_pb2.RangeRequest, place: Place, view: View, most_rows: int, most_bytes: int
-) -> _Read:
+def _scan(
+    request: rpc_pb2.RangeRequest,
+    cursor: RangeCursor,
+    view: RevisionView,
+    max_rows: int,
+    max_bytes: int,
+) -> _ScanResult:
     """Read and encode rows from ``cursor`` until the range ends or a limit is reached."""
-    limit = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
-    end = min(limit, place.sent + most_rows)
-    rows, last, sent, with_value = Encoder(), b"", place.sent, not request.keys_only
+    limit = min(request.limit, _MAX_LIMIT) if request.limit > 0 else _MAX_LIMIT
+    end = min(limit, cursor.keys_sent + max_rows)
+    rows, last, sent, with_value = RangeEncoder(), b"", cursor.keys_sent, not request.keys_only
     if request.range_end and with_value:
-        last, sent = _take_plain(request.range_end, place, view, end, most_bytes, rows)
-    start, bound = last + b"\0" if last else place.start, store.bound(place.revision)
+        last, sent = _scan_in_bulk(request.range_end, cursor, view, end, max_bytes, rows)
+    start, bound = last + b"\0" if last else cursor.start_key, store.row_id_bound(cursor.revision)
     wanted = end - sent + 1  # the extra row shows whether more follow
-    for row in store.select(
+    for row in store.select_range(
         view.session, start, request.range_end, bound, limit=wanted, with_value=with_value
     ):
         if sent == limit:
             rows.finish()
-            return _Read(rows, last, sent, more=True, then=None)
-        if sent == end or rows.size_bytes >= most_bytes:
+            return _ScanResult(rows, last, sent, more=True, next_cursor=None)
+        if sent == end or rows.size_bytes >= max_bytes:
             rows.finish()
-            then = place._replace(start=last + b"\0", sent=sent)
-            return _Read(rows, last, sent, more=False, then=then)
+            next_cursor = cursor._replace(start_key=last + b"\0", keys_sent=sent)
+            return _ScanResult(rows, last, sent, more=False, next_cursor=next_cursor)
         rows.add(row)
         last = row.key
         sent += 1
     rows.finish()
-    return _Read(rows, last, sent, more=False, then=None)
+    return _ScanResult(rows, last, sent, more=False, next_cursor=None)
 
 
-def _take_plain(
-    range_end: bytes, place: Place, view: View, end: int, most_bytes: int, rows: Encoder
+def _scan_in_bulk(
+    range_end: bytes,
+    cursor: RangeCursor,
+    view: RevisionView,
+    end: int,
+    max_bytes: int,
+    rows: RangeEncoder,
 ) -> tuple[bytes, int]:
     """Add rows to the encoder through SQLite's bulk encoding, for as long as they qualify for it.
 
     Returns the last key added and the total of keys sent so far.
     """
-    last, sent, wanted, start = b"", place.sent, FEW_TOGETHER, place.start
-    together, bound = MANY_TOGETHER, store.bound(place.revision)
-    while sent < end and wanted >= min(FEW_TOGETHER, end - sent):
-        wanted = min(wanted, end - sent)
-        room_bytes = min(most_bytes - rows.size_bytes, CHUNK_BYTES)
-        row_bytes = room_bytes // wanted - ROW_BYTES
-        found = plain_rows.encode(
-            view.session, start, range_end, bound, limit=wanted, most_bytes=row_bytes
+    last, sent, batch, start = b"", cursor.keys_sent, MIN_BULK_ROWS, cursor.start_key
+    max_batch, bound = MAX_BULK_ROWS, store.row_id_bound(cursor.revision)
+    while sent < end and batch >= min(MIN_BULK_ROWS, end - sent):
+        batch = min(batch, end - sent)
+        free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
+        row_bytes = free_bytes // batch - ROW_OVERHEAD_BYTES
+        encoded = plain_rows.encode_range(
+            view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes
         )
         # Some row is too large or unusual: retry with fewer.
-        if found is None and wanted > FEW_TOGETHER:
-            together = wanted = max(FEW_TOGETHER, wanted // FEWER)
+        if encoded is None and batch > MIN_BULK_ROWS:
+            max_batch = batch = max(MIN_BULK_ROWS, batch // BULK_SHRINK_FACTOR)
             continue
-        if found is None or not found.keys:
+        if encoded is None or not encoded.key_count:
             break
-        rows.add_encoded(found.fields)
-        last, start = found.last, found.last + b"\0"
-        sent += found.keys
-        if found.keys < wanted:
+        rows.add_encoded(encoded.data)
+        last, start = encoded.last_key, encoded.last_key + b"\0"
+        sent += encoded.key_count
+        if encoded.key_count < batch:
             break
-        room_bytes = min(most_bytes - rows.size_bytes, CHUNK_BYTES)
-        usual_bytes = len(found.fields) // found.keys + ROW_BYTES
-        wanted = min(together, room_bytes // (usual_bytes * TIMES_USUAL))
+        free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
+        usual_bytes = len(encoded.data) // encoded.key_count + ROW_OVERHEAD_BYTES
+        batch = min(max_batch, free_bytes // (usual_bytes * MAX_ROW_SIZE_RATIO))
     return last, sent
 
 
-class Measured(NamedTuple):
+class RangeMeasurement(NamedTuple):
     """The encoded size of a run of rows of a range response, and the cursor for the next run."""
 
     size_bytes: int
-    sent: int  # total for the response, including these rows
-    last: bytes
-    then: Place | None
+    keys_sent: int  # total for the response, including these rows
+    last_key: bytes
+    next_cursor: RangeCursor | None
 
 
-def measure_again(
-    request: rpc_pb2.RangeRequest, place: Place, view: View, sizes: Sizes
-) -> Measured | None:
+def measure_from_cache(
+    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, sizes: ResponseSizeCache
+) -> RangeMeasurement | None:
     """Derive a response's size from a cached one; None on a cache miss. Raises Compacted."""
-    _check_rows(view, place.revision)
-    found = sizes.find(view, request, place.revision) if request.limit <= 0 else None
-    return None if found is None else Measured(found[1], found[0], b"", None)
+    _check_rows_exist(view, cursor.revision)
+    cached = sizes.get(view, request, cursor.revision) if request.limit <= 0 else None
+    return None if cached is None else RangeMeasurement(cached[1], cached[0], b"", None)
 
 
-def measure(request: rpc_pb2.RangeRequest, place: Place, view: View) -> Measured:
+def measure_next_rows(
+    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView
+) -> RangeMeasurement:
     """Measure the encoded size of the next rows of a range response. Raises Compacted."""
-    _check_rows(view, place.revision)
-    left = request.limit - place.sent if request.limit > 0 else MEASURED_ROWS
-    limit = min(left, MEASURED_ROWS)
-    bound, with_value = store.bound(place.revision), not request.keys_only
-    found = store.measure(
-        view.session, place.start, request.range_end, bound, limit=limit, with_value=with_value
+    _check_rows_exist(view, cursor.revision)
+    left = request.limit - cursor.keys_sent if request.limit > 0 else ROWS_PER_MEASUREMENT
+    limit = min(left, ROWS_PER_MEASUREMENT)
+    bound, with_value = store.row_id_bound(cursor.revision), not request.keys_only
+    size = store.measure_range(
+        view.session, cursor.start_key, request.range_end, bound, limit=limit, with_value=with_value
     )
-    sent = place.sent + found.keys
-    done = found.keys < limit or sent == request.limit
-    then = None if done else place._replace(start=found.last + b"\0", sent=sent)
-    return Measured(found.size_bytes, sent, found.last, then)
+    sent = cursor.keys_sent + size.key_count
+    done = size.key_count < limit or sent == request.limit
+    next_cursor = None if done else cursor._replace(start_key=size.last_key + b"\0", keys_sent=sent)
+    return RangeMeasurement(size.size_bytes, sent, size.last_key, next_cursor)

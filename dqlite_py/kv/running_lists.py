@@ -16,18 +16,18 @@ from contextlib import suppress
 from dqlite_py import errors
 from dqlite_py.replica.contract import ReplicaPort
 
-METHOD = "kv.list"
-TOLD_EVERY_S = 2.0
-COUNTS_S = 6.0  # a pin expires if it is not renewed within this time
-LISTS_MAX = 1000
+PIN_PEER_CALL = "kv.list"
+PIN_RENEWAL_INTERVAL_S = 2.0
+PIN_TTL_S = 6.0  # a pin expires if it is not renewed within this time
+MAX_PINS = 1000
 _CALL_TIMEOUT_S = 1.0
-_TOLD = struct.Struct(">QQQ?")  # revision, member id, pin id, whether the pin is released
-_numbers = itertools.count(1)
+_PIN_MESSAGE = struct.Struct(">QQQ?")  # revision, member id, pin id, whether the pin is released
+_pin_ids = itertools.count(1)
 
 logger = logging.getLogger(__name__)
 
 
-class RunningLists:
+class RangePinRegistry:
     """The leader's record of the revisions that range responses in progress have pinned.
 
     Use it only on the event loop.
@@ -35,70 +35,70 @@ class RunningLists:
 
     def __init__(self) -> None:
         # (member id, pin id) -> (revision, expiry time).
-        self._known: dict[tuple[int, int], tuple[int, float]] = {}
-        self._ended = asyncio.Event()
+        self._pins: dict[tuple[int, int], tuple[int, float]] = {}
+        self._released = asyncio.Event()
 
-    async def serve(self, payload: bytes) -> bytes:
+    async def handle_pin_call(self, payload: bytes) -> bytes:
         """Handle a peer call that adds, renews or releases a pin.
 
         A pin lasts for ``PIN_TTL_S``. New pins beyond ``MAX_PINS`` are ignored.
         """
-        revision, member, number, has_ended = _TOLD.unpack(payload)
+        revision, member, number, has_ended = _PIN_MESSAGE.unpack(payload)
         if has_ended:
-            self._known.pop((member, number), None)
-            self._ended.set()
-        elif (member, number) in self._known or len(self._known) < LISTS_MAX:
-            ends_s = asyncio.get_running_loop().time() + COUNTS_S
-            self._known[member, number] = revision, ends_s
+            self._pins.pop((member, number), None)
+            self._released.set()
+        elif (member, number) in self._pins or len(self._pins) < MAX_PINS:
+            ends_s = asyncio.get_running_loop().time() + PIN_TTL_S
+            self._pins[member, number] = revision, ends_s
         return b""
 
-    async def end_below(self, revision: int, most_s: float) -> None:
+    async def wait_for_release(self, revision: int, timeout_s: float) -> None:
         """Wait until no pin below ``revision`` remains, or for at most ``timeout_s``."""
         now_s = asyncio.get_running_loop().time
-        late_s = now_s() + most_s
-        while (wait_s := min(self._last_s(revision), late_s) - now_s()) > 0:
-            self._ended.clear()
+        deadline_s = now_s() + timeout_s
+        while (wait_s := min(self._latest_expiry_s(revision), deadline_s) - now_s()) > 0:
+            self._released.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    await self._ended.wait()
+                    await self._released.wait()
 
-    def _last_s(self, revision: int) -> float:
+    def _latest_expiry_s(self, revision: int) -> float:
         """Drop expired pins, and return when the last pin below ``revision`` expires."""
         now_s = asyncio.get_running_loop().time()
-        self._known = {one: told for one, told in self._known.items() if told[1] > now_s}
-        return max((ends_s for of, ends_s in self._known.values() if of < revision), default=0.0)
+        self._pins = {one: told for one, told in self._pins.items() if told[1] > now_s}
+        return max((ends_s for of, ends_s in self._pins.values() if of < revision), default=0.0)
 
 
-class RunningList:
+class RangePin:
     """The pin of one large range response that this member sends. Use it only on the event loop."""
 
     def __init__(self, replica: ReplicaPort) -> None:
         self._replica = replica
-        self._number = next(_numbers)
+        self._pin_id = next(_pin_ids)
         self._revision = 0
-        self._next_s = 0.0
+        self._next_renewal_s = 0.0
 
-    async def goes_on(self, revision: int) -> None:
+    async def renew(self, revision: int) -> None:
         """Register or renew the pin with the leader, if a renewal is due.
 
         This is best effort: the response continues even if the leader cannot be reached.
         """
         now_s = asyncio.get_running_loop().time()
-        if now_s >= self._next_s:
-            self._revision, self._next_s = revision, now_s + TOLD_EVERY_S
-            await self._tell(has_ended=False)
+        if now_s >= self._next_renewal_s:
+            self._revision, self._next_renewal_s = revision, now_s + PIN_RENEWAL_INTERVAL_S
+            await self._notify_leader(has_ended=False)
 
-    async def ends(self) -> None:
+    async def release(self) -> None:
         """Release the pin if it was registered. A pin that is not released expires in seconds."""
         if self._revision:
-            await self._tell(has_ended=True)
+            await self._notify_leader(has_ended=True)
 
-    async def _tell(self, *, has_ended: bool) -> None:
+    async def _notify_leader(self, *, has_ended: bool) -> None:
         replica = self._replica
         if not replica.leader_id:  # without a leader nothing is compacted, so do not wait for one
             return
-        payload = _TOLD.pack(self._revision, replica.member_id, self._number, has_ended)
+        payload = _PIN_MESSAGE.pack(self._revision, replica.member_id, self._pin_id, has_ended)
         try:
-            await replica.call_leader(METHOD, payload, _CALL_TIMEOUT_S)
+            await replica.call_leader(PIN_PEER_CALL, payload, _CALL_TIMEOUT_S)
         except errors.DqliteError as failure:  # no leader, or one of an older version
             logger.debug("the leader was not told of a list: %s", failure)

@@ -11,22 +11,29 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py import errors
-from dqlite_py.auth.book import log_in_request
+from dqlite_py.auth.book import store_token_request
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.kv import permissions, ranges, running_lists, txn, validation
-from dqlite_py.kv.commands import KINDS, Command, ExpiredTokens, Kind, Update, as_update
-from dqlite_py.kv.committed import CommittedReader, NotNow, PointReads
-from dqlite_py.kv.counts import Counts
-from dqlite_py.kv.encoded import EncodedRange
-from dqlite_py.kv.hashkv import hash_before, hash_kv
-from dqlite_py.kv.long_lists import LongLists
-from dqlite_py.kv.machine import EtcdMachine, alarm_messages
-from dqlite_py.kv.quota import Quota, put_cost_bytes, txn_cost_bytes
-from dqlite_py.kv.store import View
-from dqlite_py.kv.validation import CALLER_BYTES, envelope_bytes
-from dqlite_py.loop.answers import Answer
-from dqlite_py.loop.askers import ASKER, is_behind
+from dqlite_py.kv.commands import (
+    KIND_BY_REQUEST_TYPE,
+    CompareAndPut,
+    ExpireTokensRequest,
+    KvCommand,
+    KvCommandKind,
+    as_compare_and_put,
+)
+from dqlite_py.kv.committed import CommittedReader, InlineReadUnavailable, PointReadBatcher
+from dqlite_py.kv.counts import KeyCountCache
+from dqlite_py.kv.encoded import EncodedRangeResponse
+from dqlite_py.kv.hashkv import hash_at_compaction, hash_kv
+from dqlite_py.kv.long_lists import RangeStreamer
+from dqlite_py.kv.machine import EtcdStateMachine, alarm_messages
+from dqlite_py.kv.quota import StorageQuota, put_cost_bytes, txn_cost_bytes
+from dqlite_py.kv.store import RevisionView
+from dqlite_py.kv.validation import CALLER_OVERHEAD_BYTES, request_overhead_bytes
+from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.askers import CURRENT_CLIENT, is_backpressured
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
@@ -34,7 +41,7 @@ T = TypeVar("T")
 
 DEFAULT_MAX_REQUEST_BYTES = 1536 * 1024
 DEFAULT_MAX_TXN_OPS = 128
-_INLINE_OPS = 16  # point reads that may run on the event loop together
+_MAX_INLINE_OPS = 16  # point reads that may run on the event loop together
 
 
 class KvService:
@@ -49,25 +56,25 @@ class KvService:
     def __init__(
         self,
         replica: ReplicaPort,
-        machine: EtcdMachine,
+        machine: EtcdStateMachine,
         *,
         max_request_bytes: int = DEFAULT_MAX_REQUEST_BYTES,
         max_txn_ops: int = DEFAULT_MAX_TXN_OPS,
-        quota: Quota | None = None,
+        quota: StorageQuota | None = None,
     ) -> None:
         self._replica = replica
-        self._quota = quota or Quota(replica, machine, -1)
+        self._quota = quota or StorageQuota(replica, machine, -1)
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
-        self._points = PointReads(replica, machine, self._reader)
-        self._max_request_bytes = max_request_bytes - envelope_bytes(max_request_bytes)
+        self._point_reads = PointReadBatcher(replica, machine, self._reader)
+        self._max_request_bytes = max_request_bytes - request_overhead_bytes(max_request_bytes)
         self._max_txn_ops = max_txn_ops
         self.range_requests = 0
-        self._counts = Counts()
-        self._long_lists = LongLists(replica, machine, self._read_interval, self._counts)
+        self._counts = KeyCountCache()
+        self._streamer = RangeStreamer(replica, machine, self._read_range, self._counts)
         self._compaction_waiters: list[tuple[int, asyncio.Future[None]]] = []
-        machine.subscribe_compaction(self._compaction_moved)
-        replica.register_call(running_lists.METHOD, machine.lists.serve)
+        machine.subscribe_compaction(self._on_compaction_progress)
+        replica.register_call(running_lists.PIN_PEER_CALL, machine.range_pins.handle_pin_call)
 
     @property
     def revision(self) -> int:
@@ -79,93 +86,101 @@ class KvService:
     ) -> Awaitable[rpc_pb2.RangeResponse]:
         """Read a key or a key range. The read is linearizable unless ``serializable`` is set."""
         self.range_requests += 1
-        validation.check_range(request)
+        validation.validate_range(request)
         # A member without tables has not heard from a leader yet, so it cannot serve a local read.
         machine = self._machine
         local = request.serializable and machine.has_schema
-        passed = None if local else self._replica.barrier()
-        if request.range_end or not machine.auth.is_off:
-            return self._range(request, caller, passed)
-        query = partial(ranges.execute, request)
-        answer: Answer[rpc_pb2.RangeResponse] = Answer()
-        answer.otherwise((NotNow,), partial(self._range, request, caller, inline=False))
-        if passed is None:
-            self._points.read(query, answer, ASKER.get(), at_once=True)
-        elif isinstance(passed, Answer):
-            passed.add_done_callback(partial(self._passed, query, answer, ASKER.get()))
+        barrier = None if local else self._replica.read_barrier()
+        if request.range_end or not machine.auth.is_auth_disabled:
+            return self._range(request, caller, barrier)
+        query = partial(ranges.execute_range, request)
+        promise: Promise[rpc_pb2.RangeResponse] = Promise()
+        promise.retry_on(
+            (InlineReadUnavailable,), partial(self._range, request, caller, inline=False)
+        )
+        if barrier is None:
+            self._point_reads.read(query, promise, CURRENT_CLIENT.get(), allow_inline=True)
+        elif isinstance(barrier, Promise):
+            barrier.add_done_callback(
+                partial(self._on_barrier, query, promise, CURRENT_CLIENT.get())
+            )
         else:
-            return self._range(request, caller, passed)
-        return answer
+            return self._range(request, caller, barrier)
+        return promise
 
-    def _passed(
+    def _on_barrier(
         self,
-        query: Callable[[View], T],
-        answer: Answer[T],
-        asker: object | None,
-        passed: Answer[None],
+        query: Callable[[RevisionView], T],
+        promise: Promise[T],
+        client: object | None,
+        barrier: Promise[None],
     ) -> None:
         """Queue a linearizable point read once its read barrier has completed, or pass on the
         error.
         """
-        error = passed.exception()
+        error = barrier.exception()
         if error is None:
-            self._points.read(query, answer, asker)
-        elif not answer.done():
-            answer.set_exception(error)
+            self._point_reads.read(query, promise, client)
+        elif not promise.done():
+            promise.set_exception(error)
 
     async def _range(
         self,
         request: rpc_pb2.RangeRequest,
         caller: Caller | None,
-        passed: Awaitable[None] | None = None,
+        barrier: Awaitable[None] | None = None,
         *,
         inline: bool = True,
     ) -> rpc_pb2.RangeResponse:
-        if passed is not None:
-            await passed
+        if barrier is not None:
+            await barrier
         return await self._read(
-            partial(ranges.execute, request),
-            lambda state: permissions.check_range(state, caller, request),
+            partial(ranges.execute_range, request),
+            lambda state: permissions.authorize_range(state, caller, request),
             inline=inline and not request.range_end,
         )
 
-    async def interval(
-        self, request: rpc_pb2.RangeRequest, caller: Caller | None = None, *, flowing: bool = False
-    ) -> rpc_pb2.RangeResponse | EncodedRange:
+    async def range_encoded(
+        self,
+        request: rpc_pb2.RangeRequest,
+        caller: Caller | None = None,
+        *,
+        allow_lazy: bool = False,
+    ) -> rpc_pb2.RangeResponse | EncodedRangeResponse:
         """Read a key range like ``range``, but return a large response already serialized.
 
         With ``allow_lazy`` the result may be a LazyRangeResponse, which reads its keys only as the
         client consumes them.
         """
         self.range_requests += 1
-        validation.check_range(request)
+        validation.validate_range(request)
         if not (request.serializable and self._machine.has_schema):
-            await self._replica.barrier()
-        most_bytes = ranges.HELD_BYTES if flowing else sys.maxsize
-        answer = partial(ranges.execute_large, request, counts=self._counts)
-        found = await self._read_interval(partial(answer, most_bytes=most_bytes), request, caller)
-        if not isinstance(found, ranges.Place):
-            return found
+            await self._replica.read_barrier()
+        max_bytes = ranges.MAX_BUFFERED_RESPONSE_BYTES if allow_lazy else sys.maxsize
+        query = partial(ranges.execute_encoded_range, request, counts=self._counts)
+        result = await self._read_range(partial(query, most_bytes=max_bytes), request, caller)
+        if not isinstance(result, ranges.RangeCursor):
+            return result
         try:
-            return await self._long_lists.answer(request, caller, found)
+            return await self._streamer.lazy_response(request, caller, result)
         except errors.Compacted:
             if request.revision > 0:
                 raise
         # The revision was compacted during the measurement. Read the latest state in one
         # transaction.
-        found = await self._read_interval(answer, request, caller)
-        assert not isinstance(found, ranges.Place)
-        return found
+        result = await self._read_range(query, request, caller)
+        assert not isinstance(result, ranges.RangeCursor)
+        return result
 
-    async def _read_interval(
+    async def _read_range(
         self,
-        query: Callable[[View], T],
+        query: Callable[[RevisionView], T],
         request: rpc_pb2.RangeRequest,
         caller: Caller | None,
     ) -> T:
         return await self._read(
             query,
-            lambda state: permissions.check_range(state, caller, request),
+            lambda state: permissions.authorize_range(state, caller, request),
             inline=False,
         )
 
@@ -173,17 +188,17 @@ class KvService:
         self,
         request: rpc_pb2.RangeRequest,
         caller: Caller | None,
-        tell: Callable[[EncodedRange], Awaitable[None]],
+        send: Callable[[EncodedRangeResponse], Awaitable[None]],
     ) -> None:
         """Serve a RangeStream call: pass the response to ``send`` in chunks, all at one revision.
 
         The next chunk is read when ``send`` returns. Raises StreamedOrder or StreamedFilter, and
         may raise Compacted in the middle of the stream.
         """
-        ranges.check_streamed(request)
+        ranges.validate_range_stream(request)
         if not (request.serializable and self._machine.has_schema):
-            await self._replica.barrier()
-        await self._long_lists.stream(request, caller, tell)
+            await self._replica.read_barrier()
+        await self._streamer.send_stream(request, caller, send)
 
     def put(
         self, request: rpc_pb2.PutRequest, caller: Caller | None = None
@@ -192,17 +207,17 @@ class KvService:
 
         Raises NoSpace if the quota is exceeded.
         """
-        if not self._quota.fits(put_cost_bytes(request)):
-            return self._quota.refuse()
-        validation.check_put(request)
-        return self._write(Kind.PUT, request, caller)
+        if not self._quota.has_space_for(put_cost_bytes(request)):
+            return self._quota.raise_no_space()
+        validation.validate_put(request)
+        return self._write(KvCommandKind.PUT, request, caller)
 
     def delete_range(
         self, request: rpc_pb2.DeleteRangeRequest, caller: Caller | None = None
     ) -> Awaitable[rpc_pb2.DeleteRangeResponse]:
         """Delete a key range. The response means that the write is durable on a quorum."""
-        validation.check_delete_range(request)
-        return self._write(Kind.DELETE_RANGE, request, caller)
+        validation.validate_delete_range(request)
+        return self._write(KvCommandKind.DELETE_RANGE, request, caller)
 
     def txn(
         self, request: rpc_pb2.TxnRequest, caller: Caller | None = None
@@ -211,28 +226,28 @@ class KvService:
 
         Raises NoSpace if the quota is exceeded and the transaction contains a put.
         """
-        update = as_update(request)
+        update = as_compare_and_put(request)
         cost_bytes = txn_cost_bytes(request) if update is None else put_cost_bytes(update[1])
-        if not self._quota.fits(cost_bytes):
-            return self._quota.refuse()
+        if not self._quota.has_space_for(cost_bytes):
+            return self._quota.raise_no_space()
         if update is not None:
-            return self._write(Kind.TXN, request, caller, update)
-        validation.check_txn(request, self._max_txn_ops)
+            return self._write(KvCommandKind.TXN, request, caller, update)
+        validation.validate_txn(request, self._max_txn_ops)
         if validation.is_read_only(request):
-            return self._look(request, caller)
-        return self._write(Kind.TXN, request, caller)
+            return self._read_only_txn(request, caller)
+        return self._write(KvCommandKind.TXN, request, caller)
 
-    async def _look(
+    async def _read_only_txn(
         self, request: rpc_pb2.TxnRequest, caller: Caller | None
     ) -> rpc_pb2.TxnResponse:
         if not (validation.is_serializable(request) and self._machine.has_schema):
-            await self._replica.barrier()
+            await self._replica.read_barrier()
         return await self._read(
-            partial(txn.transact, request),
-            lambda state: permissions.check_txn(
-                state, caller, request, permissions.nothing_attached
+            partial(txn.execute_txn, request),
+            lambda state: permissions.authorize_txn(
+                state, caller, request, permissions.no_attached_keys
             ),
-            inline=_is_small(request),
+            inline=_can_run_inline(request),
         )
 
     async def compact(
@@ -243,9 +258,11 @@ class KvService:
         With ``physical`` set, the response waits until this member has applied the deletion of the
         rows. The deletion continues even if the caller disconnects.
         """
-        response: rpc_pb2.CompactionResponse = await self._write(Kind.COMPACT, request, caller)
+        response: rpc_pb2.CompactionResponse = await self._write(
+            KvCommandKind.COMPACT, request, caller
+        )
         if request.physical:
-            await self._compaction_finished(request.revision)
+            await self._wait_for_compaction(request.revision)
         return response
 
     async def hash_kv(self, request: rpc_pb2.HashKVRequest) -> rpc_pb2.HashKVResponse:
@@ -255,7 +272,11 @@ class KvService:
         For a recent compact revision it is the checksum from before that compaction (etcd
         behaviour).
         """
-        before = await hash_before(self._reader, request.revision) if request.revision > 0 else None
+        before = (
+            await hash_at_compaction(self._reader, request.revision)
+            if request.revision > 0
+            else None
+        )
         return before or await hash_kv(self._reader, request.revision)
 
     async def alarm(
@@ -263,9 +284,9 @@ class KvService:
     ) -> rpc_pb2.AlarmResponse:
         """List, activate or deactivate alarms. Listing with the type ``NONE`` returns all types."""
         if request.action != rpc_pb2.AlarmRequest.GET:
-            changed: rpc_pb2.AlarmResponse = await self._write(Kind.ALARM, request, caller)
+            changed: rpc_pb2.AlarmResponse = await self._write(KvCommandKind.ALARM, request, caller)
             return changed
-        await self._replica.barrier()
+        await self._replica.read_barrier()
         response = rpc_pb2.AlarmResponse()
         raised = alarm_messages(self._machine.alarms)
         wanted = request.alarm
@@ -274,39 +295,43 @@ class KvService:
         return response
 
     def _write(
-        self, kind: Kind, request: Message, caller: Caller | None, update: Update | None = None
+        self,
+        kind: KvCommandKind,
+        request: Message,
+        caller: Caller | None,
+        update: CompareAndPut | None = None,
     ) -> Awaitable[Any]:
         size_bytes = request.ByteSize()
-        named_bytes = 0 if caller is None else len(caller.name) + CALLER_BYTES
+        named_bytes = 0 if caller is None else len(caller.name) + CALLER_OVERHEAD_BYTES
         if size_bytes + named_bytes > self._max_request_bytes:
             raise errors.RequestTooLarge
-        return self._replica.write(Command(kind, request, None, caller, size_bytes, update))
+        return self._replica.write(KvCommand(kind, request, None, caller, size_bytes, update))
 
     async def _read(
         self,
-        query: Callable[[View], T],
-        permit: Callable[[AuthState], None],
+        query: Callable[[RevisionView], T],
+        authorize: Callable[[AuthState], None],
         *,
         inline: bool,
     ) -> T:
-        book = self._machine.auth
-        before = book.state if book.is_off else await book.known()
+        auth = self._machine.auth
+        before = auth.state if auth.is_auth_disabled else await auth.committed_state()
         if before.enabled:
-            permit(before)
+            authorize(before)
         # Backpressure cannot be applied on the event loop, so a slow client's reads go to a thread.
-        inline = inline and not is_behind(ASKER.get())
-        answer = await self._reader.read(query, inline=inline)
-        if not (book.is_off and before is book.state):
+        inline = inline and not is_backpressured(CURRENT_CLIENT.get())
+        result = await self._reader.read(query, inline=inline)
+        if not (auth.is_auth_disabled and before is auth.state):
             # Permissions may have changed during the read, so authorize again.
-            after = await book.known()
+            after = await auth.committed_state()
             if after.enabled and after is not before:
                 if after.revision != before.revision:
                     raise AuthOldRevision
-                permit(after)
-        return answer
+                authorize(after)
+        return result
 
-    async def _compaction_finished(self, revision: int) -> None:
-        if self._machine.compact_finished >= revision:
+    async def _wait_for_compaction(self, revision: int) -> None:
+        if self._machine.finished_compact_revision >= revision:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         entry = (revision, waiter)
@@ -316,22 +341,22 @@ class KvService:
         finally:
             self._compaction_waiters.remove(entry)
 
-    def _compaction_moved(self) -> None:
+    def _on_compaction_progress(self) -> None:
         for revision, waiter in self._compaction_waiters:
-            if self._machine.compact_finished >= revision and not waiter.done():
+            if self._machine.finished_compact_revision >= revision and not waiter.done():
                 waiter.set_result(None)
 
 
-def _is_small(request: rpc_pb2.TxnRequest) -> bool:
+def _can_run_inline(request: rpc_pb2.TxnRequest) -> bool:
     ops: list[Any] = [op.request_range for op in (*request.success, *request.failure)]
     intervals: list[Any] = [*request.compare, *ops]
-    return len(intervals) <= _INLINE_OPS and not any(item.range_end for item in intervals)
+    return len(intervals) <= _MAX_INLINE_OPS and not any(item.range_end for item in intervals)
 
 
-class AuthCommands:
+class AuthCommandWriter:
     """Submits the commands that change users, roles and tokens to the leader."""
 
-    def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine) -> None:
         self._replica = replica
         self._machine = machine
 
@@ -345,17 +370,19 @@ class AuthCommands:
 
         Raises an AuthRefusal.
         """
-        kind = KINDS[type(request)]
-        return self._replica.write(Command(kind, request, caller=caller))
+        kind = KIND_BY_REQUEST_TYPE[type(request)]
+        return self._replica.write(KvCommand(kind, request, caller=caller))
 
     async def store(self, caller: Caller, sha256: bytes) -> None:
         """Store the SHA-256 hash of a new token. Raises AuthNotEnabled or AuthOldRevision."""
-        request = log_in_request(caller.name, sha256)
-        await self._replica.write(Command(Kind.AUTHENTICATE, request, caller=caller))
+        request = store_token_request(caller.name, sha256)
+        await self._replica.write(KvCommand(KvCommandKind.AUTHENTICATE, request, caller=caller))
 
     async def expire(self, hashes: Sequence[bytes]) -> None:
         """Delete expired tokens.
 
         Raises LeaderChanged instead of forwarding if this is not the leader.
         """
-        await self._replica.write(Command(Kind.TOKEN_EXPIRE, ExpiredTokens(tuple(hashes))))
+        await self._replica.write(
+            KvCommand(KvCommandKind.TOKEN_EXPIRE, ExpireTokensRequest(tuple(hashes)))
+        )

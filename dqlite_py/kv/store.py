@@ -17,30 +17,32 @@ from typing import Any, Final, NamedTuple
 
 from dqlite_py import errors
 from dqlite_py.kv import leases
-from dqlite_py.kv.commands import DELETE
+from dqlite_py.kv.commands import DELETE_OP_MARKER
 from dqlite_py.pb import kv_pb2, rpc_pb2
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 
-MAIN_SHIFT = 22
-SUB_SHIFT = 1
-TOMBSTONE = 1
-SUB_LIMIT = 1 << (MAIN_SHIFT - SUB_SHIFT)
-EVERYTHING = 1 << 62  # a row id bound that includes every row
+MAIN_REVISION_SHIFT = 22
+SUB_REVISION_SHIFT = 1
+TOMBSTONE_BIT = 1
+SUB_REVISION_LIMIT = 1 << (MAIN_REVISION_SHIFT - SUB_REVISION_SHIFT)
+UNBOUNDED_ID = 1 << 62  # a row id bound that includes every row
 FIRST_REVISION = 1  # etcd behaviour: an empty store is at revision 1, so the first put creates 2
 NEVER_COMPACTED = -1  # etcd behaviour: a new store accepts one compaction at revision 0
-FROM_KEY = b"\x00"  # etcd behaviour: as range_end it means "to the end of the key space"
+OPEN_RANGE_END = b"\x00"  # etcd behaviour: as range_end it means "to the end of the key space"
 
 # Names of the rows in the ``meta`` table.
 # The current revision at the last compaction; a lower bound for it.
-REVISION_FLOOR = "revision_floor"
-COMPACT_REVISION = "compact_revision"  # reads below this revision are refused
-COMPACT_STARTED = "compact_started"  # rows below this revision may be missing
-COMPACT_CURSOR = "compact_cursor"  # compaction has examined all rows below this id
-COMPACT_FINISHED = "compact_finished"  # all obsolete rows below this revision are deleted
+META_REVISION_FLOOR = "revision_floor"
+META_COMPACT_REVISION = "compact_revision"  # reads below this revision are refused
+META_COMPACT_STARTED = "compact_started"  # rows below this revision may be missing
+META_COMPACT_CURSOR = "compact_cursor"  # compaction has examined all rows below this id
+META_COMPACT_FINISHED = "compact_finished"  # all obsolete rows below this revision are deleted
 # Followed by a compact revision; holds the previous compact revision.
-COMPACTED_SINCE = "compacted_since/"
-COMPACTED_HASH = "compacted_hash/"  # followed by a compact revision; holds its HashKV result
-DOWNGRADE_TARGET = "downgrade_target"  # see ``maintenance``; 0 if no downgrade is in progress
+PREVIOUS_COMPACTION_PREFIX = "compacted_since/"
+COMPACTION_HASH_PREFIX = (
+    "compacted_hash/"  # followed by a compact revision; holds its HashKV result
+)
+META_DOWNGRADE_TARGET = "downgrade_target"  # see ``maintenance``; 0 if no downgrade is in progress
 
 _TABLES = (
     """CREATE TABLE IF NOT EXISTS revisions(
@@ -70,7 +72,7 @@ _NEWEST_WITH_VALUE, _NEWEST = _NEWEST.format(value="value"), _NEWEST.format(valu
 
 # The inner query scans the covering index in key order, and the outer query looks up the rows in
 # that order. The value is the last column, so a query without it does not read overflow pages.
-LIVE = """(SELECT key, MAX(id) AS id FROM revisions WHERE {interval} AND id<?
+LIVE_KEYS_SQL = """(SELECT key, MAX(id) AS id FROM revisions WHERE {interval} AND id<?
     GROUP BY key HAVING MAX(id)&1=0 ORDER BY key LIMIT ?)"""
 _RANGE = """SELECT row.key, row.id, row.create_revision, row.version, row.lease, {value}
     FROM {live} AS live CROSS JOIN revisions AS row ON row.id=live.id"""
@@ -88,129 +90,147 @@ _GROWTH = """SELECT COUNT(*), TOTAL(CASE WHEN {interval} THEN (version=1) - (id&
     FROM (SELECT id, key, version FROM revisions WHERE id>=? AND id<? ORDER BY id LIMIT ?)"""
 
 
-def _varint(number: str) -> str:
+def _varint_size_sql(number: str) -> str:
     """Return SQL for the length in bytes of a number encoded as a protobuf varint."""
     steps = "".join(f" WHEN {number}<{1 << 7 * size} THEN {size}" for size in range(1, 9))
     return f"(CASE WHEN {number}<0 THEN 10{steps} ELSE 9 END)"
 
 
-def pair_size(value_length: str) -> str:
+def key_value_size_sql(value_length: str) -> str:
     """Return SQL for the encoded size of a KeyValue. Protobuf omits fields that are empty or 0."""
     blobs = [
-        f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint(one)} + {one} END)"
+        f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint_size_sql(one)} + {one} END)"
         for one in ("length(row.key)", value_length)
     ]
     numbers = [
-        f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint(one)} END)"
-        for one in ("row.create_revision", f"(row.id>>{MAIN_SHIFT})", "row.version", "row.lease")
+        f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint_size_sql(one)} END)"
+        for one in (
+            "row.create_revision",
+            f"(row.id>>{MAIN_REVISION_SHIFT})",
+            "row.version",
+            "row.lease",
+        )
     ]
     return " + ".join((*blobs, *numbers))
 
 
-BETWEEN, FROM = "key>=? AND key<?", "key>=?"
+BOUNDED_RANGE_SQL, OPEN_RANGE_SQL = "key>=? AND key<?", "key>=?"
 _CHANGED = " AND key IN (SELECT key FROM revisions WHERE id>=? AND id<?)"
 _RANGES = {
     (interval, with_value): _RANGE.format(
-        live=LIVE.format(interval=interval), value="row.value" if with_value else "NULL"
+        live=LIVE_KEYS_SQL.format(interval=interval), value="row.value" if with_value else "NULL"
     )
-    for interval in (BETWEEN, FROM)
+    for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)
     for with_value in (True, False)
 }
 _MEASURES = {
     (interval, with_value): _SIZES.format(
-        live=LIVE.format(interval=interval),
-        varint=_varint("size"),
-        size=pair_size("ifnull(length(row.value), 0)" if with_value else "0"),
+        live=LIVE_KEYS_SQL.format(interval=interval),
+        varint=_varint_size_sql("size"),
+        size=key_value_size_sql("ifnull(length(row.value), 0)" if with_value else "0"),
     )
-    for interval in (BETWEEN, FROM, BETWEEN + _CHANGED, FROM + _CHANGED)
+    for interval in (
+        BOUNDED_RANGE_SQL,
+        OPEN_RANGE_SQL,
+        BOUNDED_RANGE_SQL + _CHANGED,
+        OPEN_RANGE_SQL + _CHANGED,
+    )
     for with_value in (True, False)
 }
-_GROWTHS = {interval: _GROWTH.format(interval=interval) for interval in (BETWEEN, FROM)}
-_COUNTS = {interval: _COUNT.format(interval=interval) for interval in (BETWEEN, FROM)}
-_BEHIND = "SELECT key FROM revisions WHERE {interval} ORDER BY key LIMIT 1 OFFSET ?"
-_AS_MANY = "SELECT COUNT(*)=? FROM {live}"
+_GROWTHS = {
+    interval: _GROWTH.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)
+}
+_COUNTS = {
+    interval: _COUNT.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)
+}
+_NTH_KEY_SQL = "SELECT key FROM revisions WHERE {interval} ORDER BY key LIMIT 1 OFFSET ?"
+_HAS_MIN_KEYS_SQL = "SELECT COUNT(*)=? FROM {live}"
 _INSERT = """INSERT INTO revisions(id, key, create_revision, version, lease, value)
     VALUES(?, ?, ?, ?, ?, ?)"""
 
-_FORGET_OLDEST = """DELETE FROM meta WHERE name>=?1 AND name<=(
+_DELETE_OLD_RECORDS_SQL = """DELETE FROM meta WHERE name>=?1 AND name<=(
     SELECT name FROM meta WHERE name>=?1 AND name<?2 ORDER BY name DESC LIMIT 1 OFFSET ?3)"""
-_COMPACTIONS_REMEMBERED: Final = 10  # etcd behaviour
+_MAX_COMPACTION_RECORDS: Final = 10  # etcd behaviour
 
-_KEYS_REMEMBERED: Final = 16_384
-_KEY_REMEMBERED_BYTES: Final = 512
+_MAX_CACHED_KEYS: Final = 16_384
+_MAX_CACHED_KEY_BYTES: Final = 512
 
 
 # --- revisions and row ids ------------------------------------------------------------------------
 def row_id(main: int, sub: int, tombstone: int) -> int:
     """Pack a main revision, a sub revision and the tombstone flag into a row id."""
-    return main << MAIN_SHIFT | sub << SUB_SHIFT | tombstone
+    return main << MAIN_REVISION_SHIFT | sub << SUB_REVISION_SHIFT | tombstone
 
 
-def bound(revision: int) -> int:
+def row_id_bound(revision: int) -> int:
     """Return the first row id after ``revision``: rows with smaller ids form the state at it."""
-    return (revision + 1) << MAIN_SHIFT
+    return (revision + 1) << MAIN_REVISION_SHIFT
 
 
 # --- schema and the meta table --------------------------------------------------------------------
-def create(session: Session) -> None:
+def create_tables(session: SqlConnection) -> None:
     """Create the keyspace's tables if they are missing, within the caller's transaction."""
     for statement in _TABLES:
         list(session.execute(statement))
 
 
-def exists(session: Session) -> bool:
+def has_tables(session: SqlConnection) -> bool:
     """Return whether the keyspace's tables exist. A new member has none until its first entry."""
     query = "SELECT 1 FROM sqlite_schema WHERE type='table' AND name='alarms'"
-    return first(session, query) is not None
+    return fetch_first_row(session, query) is not None
 
 
-def first(session: Session, statement: str, bindings: Sequence[Any] = ()) -> tuple[Any, ...] | None:
+def fetch_first_row(
+    session: SqlConnection, statement: str, bindings: Sequence[Any] = ()
+) -> tuple[Any, ...] | None:
     """Run a query to completion and return its first row, or None if it has no rows."""
     rows = list(session.execute(statement, bindings))
     return rows[0] if rows else None
 
 
-def _only(session: Session, statement: str, bindings: Sequence[Any]) -> tuple[Any, ...]:
+def _fetch_only_row(
+    session: SqlConnection, statement: str, bindings: Sequence[Any]
+) -> tuple[Any, ...]:
     """Run a query that returns exactly one row, and return that row."""
     (row,) = session.execute(statement, bindings)
     return row
 
 
-def get_meta(session: Session, name: str, default: int) -> int:
+def get_meta(session: SqlConnection, name: str, default: int) -> int:
     """Return a value from the ``meta`` table, or ``default`` if it was never set."""
     rows = list(session.execute("SELECT value FROM meta WHERE name=?", (name,)))
     return int(rows[0][0]) if rows else default
 
 
-def set_meta(session: Session, name: str, value: int) -> None:
+def set_meta(session: SqlConnection, name: str, value: int) -> None:
     """Insert or replace a value in the ``meta`` table."""
     list(session.execute("INSERT OR REPLACE INTO meta(name, value) VALUES(?, ?)", (name, value)))
 
 
-def remember_compaction(session: Session, name: str, revision: int, value: int) -> None:
+def set_compaction_meta(session: SqlConnection, name: str, revision: int, value: int) -> None:
     """Store a value for one compact revision under the prefix ``name`` in the ``meta`` table.
 
     Only the values of the ten latest compact revisions are kept.
     """
-    set_meta(session, of_compaction(name, revision), value)
+    set_meta(session, compaction_meta_name(name, revision), value)
     end = name[:-1] + chr(ord(name[-1]) + 1)
-    list(session.execute(_FORGET_OLDEST, (name, end, _COMPACTIONS_REMEMBERED)))
+    list(session.execute(_DELETE_OLD_RECORDS_SQL, (name, end, _MAX_COMPACTION_RECORDS)))
 
 
-def of_compaction(name: str, revision: int) -> str:
+def compaction_meta_name(name: str, revision: int) -> str:
     """Return the name of the ``meta`` row for one compact revision under the prefix ``name``."""
     return f"{name}{revision:020}"
 
 
-def current_revision(session: Session) -> int:
+def current_revision(session: SqlConnection) -> int:
     """Return the store's latest revision that is visible in ``session``."""
-    floor = get_meta(session, REVISION_FLOOR, FIRST_REVISION)
-    newest = first(session, "SELECT id FROM revisions ORDER BY id DESC LIMIT 1")
-    return floor if newest is None else max(floor, newest[0] >> MAIN_SHIFT)
+    floor = get_meta(session, META_REVISION_FLOOR, FIRST_REVISION)
+    newest = fetch_first_row(session, "SELECT id FROM revisions ORDER BY id DESC LIMIT 1")
+    return floor if newest is None else max(floor, newest[0] >> MAIN_REVISION_SHIFT)
 
 
 # --- reading keys ---------------------------------------------------------------------------------
-class Row(NamedTuple):
+class KeyRow(NamedTuple):
     """A live key as of some revision. ``value`` is None if the query did not fetch values."""
 
     key: bytes
@@ -223,10 +243,10 @@ class Row(NamedTuple):
     @property
     def mod_revision(self) -> int:
         """The revision of the key's latest change."""
-        return self.id >> MAIN_SHIFT
+        return self.id >> MAIN_REVISION_SHIFT
 
 
-class NewestRows(dict[bytes, Row]):
+class LatestRowCache(dict[bytes, KeyRow]):
     """A cache of the latest row, without its value, of recently written keys; saves a put a lookup.
 
     The cache is part of the writer's speculative state. It is updated with each row written, and
@@ -237,35 +257,35 @@ class NewestRows(dict[bytes, Row]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.changes = 0
+        self.change_count = 0
 
-    def note(self, row: Row) -> None:
+    def record(self, row: KeyRow) -> None:
         """Cache ``row``, which has just been written as the latest row of its key."""
-        self.changes += 1
+        self.change_count += 1
         key = row.key
         if key not in self:
-            if len(key) > _KEY_REMEMBERED_BYTES:
+            if len(key) > _MAX_CACHED_KEY_BYTES:
                 return
-            if len(self) >= _KEYS_REMEMBERED:
+            if len(self) >= _MAX_CACHED_KEYS:
                 # Evict in bulk: finding a dict's first key has to skip all previously deleted
                 # entries.
-                for oldest in tuple(islice(self, max(1, _KEYS_REMEMBERED // 8))):
+                for oldest in tuple(islice(self, max(1, _MAX_CACHED_KEYS // 8))):
                     del self[oldest]
         self[key] = row
 
-    def forget(self, key: bytes) -> None:
+    def invalidate(self, key: bytes) -> None:
         """Remove a deleted key from the cache."""
-        self.changes += 1
+        self.change_count += 1
         self.pop(key, None)
 
-    def back_to(self, changes: int) -> None:
+    def rollback_to(self, changes: int) -> None:
         """Roll ``change_count`` back, and clear the cache if any row was written since then."""
-        if changes != self.changes:
+        if changes != self.change_count:
             self.clear()
-            self.changes = changes
+            self.change_count = changes
 
 
-class View(NamedTuple):
+class RevisionView(NamedTuple):
     """A database session together with the revision at which a request sees the store.
 
     Only rows below ``id_bound`` are visible. ``revision`` is reported in response headers, and
@@ -274,28 +294,28 @@ class View(NamedTuple):
     its ``latest_rows`` cache.
     """
 
-    session: Session
-    bound: int
+    session: SqlConnection
+    id_bound: int
     revision: int
     compact_revision: int
-    newest: NewestRows | None = None
+    latest_rows: LatestRowCache | None = None
 
 
-def find(session: Session, key: bytes, bound: int, *, with_value: bool) -> Row | None:
+def find_key(session: SqlConnection, key: bytes, bound: int, *, with_value: bool) -> KeyRow | None:
     """Return the row of ``key`` as of row id ``bound``, or None if the key is absent or deleted."""
     rows = list(session.execute(_NEWEST_WITH_VALUE if with_value else _NEWEST, (key, bound)))
-    return None if not rows or rows[0][0] & TOMBSTONE else Row(key, *rows[0])
+    return None if not rows or rows[0][0] & TOMBSTONE_BIT else KeyRow(key, *rows[0])
 
 
-def select(
-    session: Session,
+def select_range(
+    session: SqlConnection,
     key: bytes,
     range_end: bytes,
     bound: int,
     *,
     limit: int = -1,
     with_value: bool,
-) -> Iterable[Row]:
+) -> Iterable[KeyRow]:
     """Return the live keys of a range as of row id ``bound``, lazily and in key order.
 
     ``range_end`` is as in etcd: empty selects the single key, one zero byte means no upper limit,
@@ -303,40 +323,44 @@ def select(
     exhaust or drop the iterator before it writes.
     """
     if not range_end:
-        row = find(session, key, bound, with_value=with_value)
+        row = find_key(session, key, bound, with_value=with_value)
         return () if row is None or limit == 0 else (row,)
-    interval, bindings = between(key, range_end)
+    interval, bindings = range_condition(key, range_end)
     statement = _RANGES[interval, with_value]
-    return map(Row._make, session.execute(statement, (*bindings, bound, limit)))
+    return map(KeyRow._make, session.execute(statement, (*bindings, bound, limit)))
 
 
-def count(session: Session, key: bytes, range_end: bytes, bound: int) -> int:
+def count_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: int) -> int:
     """Count the live keys in a range as of row id ``bound``, using only the index."""
     if not range_end:
-        return 0 if find(session, key, bound, with_value=False) is None else 1
-    interval, bindings = between(key, range_end)
-    return int(_only(session, _COUNTS[interval], (*bindings, bound))[0])
+        return 0 if find_key(session, key, bound, with_value=False) is None else 1
+    interval, bindings = range_condition(key, range_end)
+    return int(_fetch_only_row(session, _COUNTS[interval], (*bindings, bound))[0])
 
 
-def has_as_many(session: Session, key: bytes, range_end: bytes, bound: int, keys: int) -> bool:
+def has_min_keys(
+    session: SqlConnection, key: bytes, range_end: bytes, bound: int, keys: int
+) -> bool:
     """Return whether a range has at least ``keys`` live keys, without counting any further."""
-    interval, bindings = between(key, range_end)
-    statement = _AS_MANY.format(live=LIVE.format(interval=interval))
-    return bool(_only(session, statement, (keys, *bindings, bound, keys))[0])
+    interval, bindings = range_condition(key, range_end)
+    statement = _HAS_MIN_KEYS_SQL.format(live=LIVE_KEYS_SQL.format(interval=interval))
+    return bool(_fetch_only_row(session, statement, (keys, *bindings, bound, keys))[0])
 
 
-def key_behind(session: Session, key: bytes, range_end: bytes, changes: int) -> bytes | None:
+def key_after_rows(
+    session: SqlConnection, key: bytes, range_end: bytes, changes: int
+) -> bytes | None:
     """Return the key that lies ``changes`` history rows after ``key`` in the key index.
 
     Returns None if the range ends before that.
     """
-    interval, bindings = between(key + b"\0", range_end)
-    found = first(session, _BEHIND.format(interval=interval), (*bindings, changes - 1))
-    return None if found is None else found[0]
+    interval, bindings = range_condition(key + b"\0", range_end)
+    row = fetch_first_row(session, _NTH_KEY_SQL.format(interval=interval), (*bindings, changes - 1))
+    return None if row is None else row[0]
 
 
-def growth(
-    session: Session, key: bytes, range_end: bytes, first: int, last: int, most_rows: int
+def key_count_delta(
+    session: SqlConnection, key: bytes, range_end: bytes, first: int, last: int, max_rows: int
 ) -> int | None:
     """Return by how much a range's number of live keys changed between row ids ``first`` and
     ``last``.
@@ -344,21 +368,21 @@ def growth(
     Returns None if there are more than ``max_rows`` rows in between. None of them may have been
     compacted.
     """
-    interval, bindings = between(key, range_end)
-    row = _only(session, _GROWTHS[interval], (*bindings, first, last, most_rows + 1))
-    return None if row[0] > most_rows else int(row[1])
+    interval, bindings = range_condition(key, range_end)
+    row = _fetch_only_row(session, _GROWTHS[interval], (*bindings, first, last, max_rows + 1))
+    return None if row[0] > max_rows else int(row[1])
 
 
-class Measured(NamedTuple):
+class EncodedSize(NamedTuple):
     """The number of keys in a range and their total size as fields of a RangeResponse."""
 
-    keys: int
+    key_count: int
     size_bytes: int
-    last: bytes
+    last_key: bytes
 
 
-def measure(
-    session: Session,
+def measure_range(
+    session: SqlConnection,
     key: bytes,
     range_end: bytes,
     bound: int,
@@ -366,30 +390,34 @@ def measure(
     limit: int = -1,
     with_value: bool,
     changed: tuple[int, int] | None = None,
-) -> Measured:
+) -> EncodedSize:
     """Return the encoded size of the rows that ``select_range`` would return.
 
     If ``changed``, a half-open range of row ids, is given, only keys with a change in it are
     measured.
     """
-    interval, bindings = between(key, range_end)
+    interval, bindings = range_condition(key, range_end)
     if changed is not None:
         interval, bindings = interval + _CHANGED, (*bindings, *changed)
-    row = _only(session, _MEASURES[interval, with_value], (*bindings, bound, limit))
-    return Measured(row[0], int(row[1]), row[2] or b"")
+    row = _fetch_only_row(session, _MEASURES[interval, with_value], (*bindings, bound, limit))
+    return EncodedSize(row[0], int(row[1]), row[2] or b"")
 
 
-def between(key: bytes, range_end: bytes) -> tuple[str, tuple[Any, ...]]:
+def range_condition(key: bytes, range_end: bytes) -> tuple[str, tuple[Any, ...]]:
     """Return the SQL condition that selects a key range, and the parameters to bind to it."""
-    return (FROM, (key,)) if range_end == FROM_KEY else (BETWEEN, (key, range_end))
+    return (
+        (OPEN_RANGE_SQL, (key,))
+        if range_end == OPEN_RANGE_END
+        else (BOUNDED_RANGE_SQL, (key, range_end))
+    )
 
 
-def key_value(row: Row) -> kv_pb2.KeyValue:
+def to_key_value(row: KeyRow) -> kv_pb2.KeyValue:
     """Convert a row to a KeyValue message."""
     return kv_pb2.KeyValue(
         key=row.key,
         create_revision=row.create_revision,
-        mod_revision=row.id >> MAIN_SHIFT,
+        mod_revision=row.id >> MAIN_REVISION_SHIFT,
         version=row.version,
         lease=row.lease,
         value=row.value or b"",
@@ -397,18 +425,18 @@ def key_value(row: Row) -> kv_pb2.KeyValue:
 
 
 # --- writing keys ---------------------------------------------------------------------------------
-class Changes:
+class KeyWriter:
     """Puts and deletes keys on the leader, before they are committed. Only for the writer thread.
 
     All changes of one request share a main revision and get consecutive sub revisions. A request
     that changes nothing does not create a revision.
     """
 
-    __slots__ = ("_main", "_next_sub", "newest", "operations", "revision")
+    __slots__ = ("_main", "_next_sub", "latest_rows", "operations", "revision")
 
     def __init__(self) -> None:
         self.revision = FIRST_REVISION  # includes all changes made so far
-        self.newest = NewestRows()
+        self.latest_rows = LatestRowCache()
         self.operations: list[int] = []  # of the current batch; see ``commands.count_operations``
         self._main = self.revision + 1  # main revision of the current request
         self._next_sub = 0
@@ -416,17 +444,17 @@ class Changes:
     def reset(self, revision: int) -> None:
         """Discard all speculative state and continue from tables that are at ``revision``."""
         self.revision = revision
-        self.newest.clear()
+        self.latest_rows.clear()
         self.operations = []
 
-    def begin(self) -> None:
+    def begin_request(self) -> None:
         """Start a new request, whose changes get the next main revision."""
         self._main = self.revision + 1
         self._next_sub = 0
 
     def put(
         self,
-        session: Session,
+        session: SqlConnection,
         request: rpc_pb2.PutRequest,
         response: rpc_pb2.PutResponse | None = None,
     ) -> rpc_pb2.PutResponse:
@@ -438,92 +466,100 @@ class Changes:
         key, value, lease = request.key, request.value, request.lease
         response = rpc_pb2.PutResponse() if response is None else response
         if request.prev_kv or request.ignore_value or request.ignore_lease:
-            previous = find(session, key, EVERYTHING, with_value=True)
+            previous = find_key(session, key, UNBOUNDED_ID, with_value=True)
             if previous is not None:
                 value = previous.value or b"" if request.ignore_value else value
                 lease = previous.lease if request.ignore_lease else lease
                 if request.prev_kv:
-                    response.prev_kv.CopyFrom(key_value(previous))
+                    response.prev_kv.CopyFrom(to_key_value(previous))
             elif request.ignore_value or request.ignore_lease:
-                if lease and not leases.takes_keys(session, lease):  # etcd checks the lease first
+                if lease and not leases.can_attach_keys(
+                    session, lease
+                ):  # etcd checks the lease first
                     raise errors.LeaseNotFound
                 raise errors.KeyNotFound
-        response.header.revision = self.write(session, key, value, lease)
+        response.header.revision = self.write_key(session, key, value, lease)
         return response
 
-    def write(self, session: Session, key: bytes, value: bytes, lease: int) -> int:
+    def write_key(self, session: SqlConnection, key: bytes, value: bytes, lease: int) -> int:
         """Write a new version of one key and return the revision.
 
         A ``lease`` of 0 detaches the key from its previous lease (etcd behaviour). Raises
         LeaseNotFound before anything is changed.
         """
-        previous = self.newest.get(key) or find(session, key, EVERYTHING, with_value=False)
+        previous = self.latest_rows.get(key) or find_key(
+            session, key, UNBOUNDED_ID, with_value=False
+        )
         if previous is None:
             before, created, version = 0, self._main, 1
         else:
             before, created = previous.lease, previous.create_revision
             version = previous.version + 1
         if lease != before:
-            if lease and not leases.takes_keys(session, lease):
+            if lease and not leases.can_attach_keys(session, lease):
                 raise errors.LeaseNotFound
-            leases.move(session, key, before, lease)
+            leases.reattach_key(session, key, before, lease)
         self.operations.append(len(key) + len(value))
-        self._change(session, 0, key, created, version, lease, value)
+        self._insert_row(session, 0, key, created, version, lease, value)
         return self.revision
 
     def delete_range(
-        self, session: Session, request: rpc_pb2.DeleteRangeRequest
+        self, session: SqlConnection, request: rpc_pb2.DeleteRangeRequest
     ) -> rpc_pb2.DeleteRangeResponse:
         """Delete the keys of a range in key order. The response header has only the revision."""
         key, end = request.key, request.range_end
-        limit = SUB_LIMIT + 1  # one row too many makes the request fail instead of being skipped
-        rows = list(select(session, key, end, EVERYTHING, limit=limit, with_value=request.prev_kv))
-        self.operations.append(DELETE)
+        limit = (
+            SUB_REVISION_LIMIT + 1
+        )  # one row too many makes the request fail instead of being skipped
+        rows = list(
+            select_range(session, key, end, UNBOUNDED_ID, limit=limit, with_value=request.prev_kv)
+        )
+        self.operations.append(DELETE_OP_MARKER)
         self._delete(session, rows)
         response = rpc_pb2.DeleteRangeResponse(deleted=len(rows))
         response.header.revision = self.revision
         if request.prev_kv:
-            response.prev_kvs.extend(map(key_value, rows))
+            response.prev_kvs.extend(map(to_key_value, rows))
         return response
 
-    def revoke(self, session: Session, lease: int) -> None:
+    def revoke_lease(self, session: SqlConnection, lease: int) -> None:
         """Delete a lease and, in key order, the keys attached to it. Raises LeaseNotFound.
 
         All keys are deleted in one revision. A lease without keys creates no revision (etcd
         behaviour).
         """
-        if not leases.exists(session, lease):
+        if not leases.lease_exists(session, lease):
             raise errors.LeaseNotFound
-        self._delete_attached(session, leases.keys(session, lease))
-        leases.remove(session, lease)
+        self._delete_attached(session, leases.keys_of_lease(session, lease))
+        leases.delete_lease(session, lease)
 
-    def revoke_some(self, session: Session, lease: int) -> None:
+    def revoke_lease_partially(self, session: SqlConnection, lease: int) -> None:
         """Mark a lease as expired and delete as many of its keys as safely fit in one log entry.
 
         After this no key can be attached to the lease and no leader renews it. Raises
         LeaseNotFound.
         """
-        if not leases.exists(session, lease):
+        if not leases.lease_exists(session, lease):
             raise errors.LeaseNotFound
-        leases.begin_end(session, lease)
-        self._delete_attached(session, leases.first_keys(session, lease))
+        leases.mark_expired(session, lease)
+        self._delete_attached(session, leases.first_key_batch(session, lease))
 
-    def _delete_attached(self, session: Session, keys: Iterable[bytes]) -> None:
-        found = [find(session, key, EVERYTHING, with_value=False) for key in keys]
+    def _delete_attached(self, session: SqlConnection, keys: Iterable[bytes]) -> None:
+        found = [find_key(session, key, UNBOUNDED_ID, with_value=False) for key in keys]
         rows = [row for row in found if row is not None]
         # Each key counts as a separate delete request in the metrics (etcd behaviour).
-        self.operations.extend([DELETE] * len(rows))
+        self.operations.extend([DELETE_OP_MARKER] * len(rows))
         self._delete(session, rows)
 
-    def _delete(self, session: Session, rows: Iterable[Row]) -> None:
+    def _delete(self, session: SqlConnection, rows: Iterable[KeyRow]) -> None:
         for row in rows:
             if row.lease:
-                leases.move(session, row.key, row.lease, 0)
-            self._change(session, TOMBSTONE, row.key, 0, 0, 0, None)
+                leases.reattach_key(session, row.key, row.lease, 0)
+            self._insert_row(session, TOMBSTONE_BIT, row.key, 0, 0, 0, None)
 
-    def _change(
+    def _insert_row(
         self,
-        session: Session,
+        session: SqlConnection,
         tombstone: int,
         key: bytes,
         created: int,
@@ -532,13 +568,13 @@ class Changes:
         value: bytes | None,
     ) -> None:
         sub = self._next_sub
-        if sub >= SUB_LIMIT:
+        if sub >= SUB_REVISION_LIMIT:
             raise errors.RequestTooLarge
         self._next_sub = sub + 1
         self.revision = self._main
         number = row_id(self._main, sub, tombstone)
         list(session.execute(_INSERT, (number, key, created, version, lease, value)))
         if tombstone:
-            self.newest.forget(key)
+            self.latest_rows.invalidate(key)
         else:
-            self.newest.note(Row(key, number, created, version, lease, None))
+            self.latest_rows.record(KeyRow(key, number, created, version, lease, None))

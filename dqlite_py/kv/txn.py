@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from dqlite_py import errors
 from dqlite_py.kv import leases, ranges, store
-from dqlite_py.kv.commands import Update
-from dqlite_py.kv.store import Changes, Row, View
+from dqlite_py.kv.commands import CompareAndPut
+from dqlite_py.kv.store import KeyRow, KeyWriter, RevisionView
 from dqlite_py.pb import rpc_pb2
 
 _Compare = rpc_pb2.Compare
-_TARGETS: dict[int, tuple[Callable[[Row], Any], str]] = {
+_TARGETS: dict[int, tuple[Callable[[KeyRow], Any], str]] = {
     _Compare.VERSION: (operator.attrgetter("version"), "version"),
     _Compare.CREATE: (operator.attrgetter("create_revision"), "create_revision"),
     _Compare.MOD: (operator.attrgetter("mod_revision"), "mod_revision"),
@@ -27,22 +27,24 @@ _RESULTS: dict[int, Callable[[Any, Any], bool]] = {
     _Compare.NOT_EQUAL: operator.ne,
 }
 # etcd behaviour: an unknown compare target compares equal, and an unknown operator always holds.
-_UNKNOWN_TARGET: tuple[Callable[[Row], Any], str] = (lambda _row: 0, "")
+_UNKNOWN_TARGET: tuple[Callable[[KeyRow], Any], str] = (lambda _row: 0, "")
 _ALWAYS: Callable[[Any, Any], bool] = lambda _found, _wanted: True  # noqa: E731
 
 
-def update(known: Update, view: View, changes: Changes) -> rpc_pb2.TxnResponse | None:
+def execute_compare_and_put(
+    parts: CompareAndPut, view: RevisionView, writer: KeyWriter
+) -> rpc_pb2.TxnResponse | None:
     """Execute a compare-and-put transaction; the fast path of ``execute_txn``.
 
     Returns None, without any effect, if the compare fails. The caller then uses ``execute_txn``.
     """
-    compare, put = known
-    if not _holds(compare, view):
+    compare, put = parts
+    if not _compare_holds(compare, view):
         return None
     lease = put.lease
-    if lease and not leases.takes_keys(view.session, lease):
+    if lease and not leases.can_attach_keys(view.session, lease):
         raise errors.LeaseNotFound
-    revision = changes.write(view.session, put.key, put.value, lease)
+    revision = writer.write_key(view.session, put.key, put.value, lease)
     response = rpc_pb2.TxnResponse(succeeded=True)
     response.responses.add().response_put.header.revision = revision
     response.header.revision = revision
@@ -56,8 +58,8 @@ class _Branch(NamedTuple):
     steps: list[tuple[str | None, rpc_pb2.RequestOp, _Branch | None]]
 
 
-def transact(
-    request: rpc_pb2.TxnRequest, view: View, changes: Changes | None = None
+def execute_txn(
+    request: rpc_pb2.TxnRequest, view: RevisionView, writer: KeyWriter | None = None
 ) -> rpc_pb2.TxnResponse:
     """Execute a valid transaction on ``view``, the state before it, and return the response.
 
@@ -69,40 +71,42 @@ def transact(
     In the outer header only the revision is set. Nested transactions have an empty header, and all
     other nested responses have a header with only the revision (etcd behaviour).
     """
-    branch = _choose(request, view)
-    _check(branch, view)
+    branch = _choose_branch(request, view)
+    _check_branch(branch, view)
     response = rpc_pb2.TxnResponse()
-    _run(branch, view, changes, response)
-    response.header.revision = view.revision if changes is None else changes.revision
+    _run_branch(branch, view, writer, response)
+    response.header.revision = view.revision if writer is None else writer.revision
     return response
 
 
-def _choose(request: rpc_pb2.TxnRequest, view: View) -> _Branch:
+def _choose_branch(request: rpc_pb2.TxnRequest, view: RevisionView) -> _Branch:
     succeeded = True
     for compare in request.compare:
-        if not _holds(compare, view):
+        if not _compare_holds(compare, view):
             succeeded = False
             break
     steps: list[tuple[str | None, rpc_pb2.RequestOp, _Branch | None]] = []
     for op in request.success if succeeded else request.failure:
         kind = op.WhichOneof("request")
-        steps.append((kind, op, _choose(op.request_txn, view) if kind == "request_txn" else None))
+        steps.append(
+            (kind, op, _choose_branch(op.request_txn, view) if kind == "request_txn" else None)
+        )
     return _Branch(succeeded, steps)
 
 
-def _holds(compare: rpc_pb2.Compare, view: View) -> bool:
+def _compare_holds(compare: rpc_pb2.Compare, view: RevisionView) -> bool:
     read, field = _TARGETS.get(compare.target, _UNKNOWN_TARGET)
     test = _RESULTS.get(compare.result, _ALWAYS)
     wanted = getattr(compare, field) if field else 0
     by_value = compare.target == _Compare.VALUE
-    known = None
-    if view.newest is not None and not by_value and not compare.range_end:
-        known = view.newest.get(compare.key)
-    if known is not None:
-        return bool(test(read(known), wanted))
+    cached = None
+    if view.latest_rows is not None and not by_value and not compare.range_end:
+        cached = view.latest_rows.get(compare.key)
+    if cached is not None:
+        return bool(test(read(cached), wanted))
     empty = True
-    for row in store.select(
-        view.session, compare.key, compare.range_end, view.bound, with_value=by_value
+    for row in store.select_range(
+        view.session, compare.key, compare.range_end, view.id_bound, with_value=by_value
     ):
         empty = False
         if not test(read(row), wanted):
@@ -111,39 +115,39 @@ def _holds(compare: rpc_pb2.Compare, view: View) -> bool:
     return not empty or (not by_value and bool(test(0, wanted)))
 
 
-def _check(branch: _Branch, view: View) -> None:
+def _check_branch(branch: _Branch, view: RevisionView) -> None:
     """Raise the error of the first operation that would fail. A put's lease is checked first."""
     session = view.session
     for _, op, nested in branch.steps:
         put = op.request_put  # empty for other operations
         if nested is not None:
-            _check(nested, view)
+            _check_branch(nested, view)
         elif op.request_range.revision:
-            ranges.check_revision(view, op.request_range.revision)
-        elif put.lease and not leases.takes_keys(session, put.lease):
+            ranges.require_readable_revision(view, op.request_range.revision)
+        elif put.lease and not leases.can_attach_keys(session, put.lease):
             raise errors.LeaseNotFound
         elif (put.ignore_value or put.ignore_lease) and (
-            store.find(session, put.key, view.bound, with_value=False) is None
+            store.find_key(session, put.key, view.id_bound, with_value=False) is None
         ):
             raise errors.KeyNotFound
 
 
-def _run(
-    branch: _Branch, view: View, changes: Changes | None, response: rpc_pb2.TxnResponse
+def _run_branch(
+    branch: _Branch, view: RevisionView, writer: KeyWriter | None, response: rpc_pb2.TxnResponse
 ) -> None:
     response.succeeded = branch.succeeded
     for kind, op, nested in branch.steps:
-        answer = response.responses.add()
+        op_response = response.responses.add()
         if kind == "request_range":
-            now = view if changes is None else view._replace(revision=changes.revision)
-            answer.response_range.CopyFrom(ranges.execute(op.request_range, now))
+            now = view if writer is None else view._replace(revision=writer.revision)
+            op_response.response_range.CopyFrom(ranges.execute_range(op.request_range, now))
             continue
-        assert changes is not None
+        assert writer is not None
         if kind == "request_put":
-            changes.put(view.session, op.request_put, answer.response_put)
+            writer.put(view.session, op.request_put, op_response.response_put)
         elif kind == "request_delete_range":
-            deleted = changes.delete_range(view.session, op.request_delete_range)
-            answer.response_delete_range.CopyFrom(deleted)
+            deleted = writer.delete_range(view.session, op.request_delete_range)
+            op_response.response_delete_range.CopyFrom(deleted)
         elif nested is not None:
-            answer.response_txn.header.SetInParent()
-            _run(nested, view, changes, answer.response_txn)
+            op_response.response_txn.header.SetInParent()
+            _run_branch(nested, view, writer, op_response.response_txn)

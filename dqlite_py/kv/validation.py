@@ -9,14 +9,16 @@ from dqlite_py import errors
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.records import dataclass
 
-HEADER_BYTES = 13  # the request header in etcd's log, which mostly has an id of nine bytes
-CALLER_BYTES = 4  # in addition to the length of the user name
+ETCD_REQUEST_HEADER_BYTES = (
+    13  # the request header in etcd's log, which mostly has an id of nine bytes
+)
+CALLER_OVERHEAD_BYTES = 4  # in addition to the length of the user name
 
 _SORT_ORDERS = frozenset(rpc_pb2.RangeRequest.SortOrder.values())
 _SORT_TARGETS = frozenset(rpc_pb2.RangeRequest.SortTarget.values())
 
 
-def check_range(request: rpc_pb2.RangeRequest) -> None:
+def validate_range(request: rpc_pb2.RangeRequest) -> None:
     """Raise EmptyKey or InvalidSortOption for a malformed range."""
     if not request.key:
         raise errors.EmptyKey
@@ -24,7 +26,7 @@ def check_range(request: rpc_pb2.RangeRequest) -> None:
         raise errors.InvalidSortOption
 
 
-def check_put(request: rpc_pb2.PutRequest) -> None:
+def validate_put(request: rpc_pb2.PutRequest) -> None:
     """Raise EmptyKey, ValueProvided or LeaseProvided for a malformed put."""
     if not request.key:
         raise errors.EmptyKey
@@ -34,13 +36,13 @@ def check_put(request: rpc_pb2.PutRequest) -> None:
         raise errors.LeaseProvided
 
 
-def check_delete_range(request: rpc_pb2.DeleteRangeRequest) -> None:
+def validate_delete_range(request: rpc_pb2.DeleteRangeRequest) -> None:
     """Raise EmptyKey for a malformed delete."""
     if not request.key:
         raise errors.EmptyKey
 
 
-def check_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
+def validate_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
     """Raise an error for a malformed transaction, checking nested transactions too.
 
     ``max_ops`` limits the longest of the compare, success and failure lists; a nested transaction
@@ -91,11 +93,11 @@ def _check_shape(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
     for op in (*request.success, *request.failure):
         match op.WhichOneof("request"):
             case "request_range":
-                check_range(op.request_range)
+                validate_range(op.request_range)
             case "request_put":
-                check_put(op.request_put)
+                validate_put(op.request_put)
             case "request_delete_range":
-                check_delete_range(op.request_delete_range)
+                validate_delete_range(op.request_delete_range)
             case "request_txn":
                 _check_shape(op.request_txn, max_ops - longest)
             case _:
@@ -109,7 +111,9 @@ class _Footprint:
     puts: set[bytes] = field(default_factory=set)
     deletes: list[tuple[bytes, bytes]] = field(default_factory=list)
 
-    def claim(self, keys: Collection[bytes], shared_with: frozenset[bytes] = frozenset()) -> None:
+    def add_puts(
+        self, keys: Collection[bytes], shared_with: frozenset[bytes] = frozenset()
+    ) -> None:
         """Add keys that are put. Raises DuplicateKey if one is already put or deleted.
 
         Keys in ``shared_with`` may repeat, because the other branch of the same transaction put
@@ -144,10 +148,10 @@ def _footprint(operations: Sequence[rpc_pb2.RequestOp]) -> _Footprint:
                 children.append(op.request_txn)
     for child in children:
         success, failure = _footprint(child.success), _footprint(child.failure)
-        result.claim(success.puts)
-        result.claim(failure.puts, shared_with=frozenset(success.puts))
+        result.add_puts(success.puts)
+        result.add_puts(failure.puts, shared_with=frozenset(success.puts))
         result.deletes += success.deletes + failure.deletes
-    result.claim(own_puts)
+    result.add_puts(own_puts)
     return result
 
 
@@ -160,11 +164,11 @@ def _covers(interval: tuple[bytes, bytes], key: bytes) -> bool:
     return start <= key < end
 
 
-def envelope_bytes(limit_bytes: int) -> int:
+def request_overhead_bytes(limit_bytes: int) -> int:
     """Return the bytes that etcd's log adds around a request of about ``limit_bytes``.
 
     etcd counts them against the request size limit, so the largest accepted value is that much
     smaller.
     """
     length_bytes = max(1, -(-limit_bytes.bit_length() // 7))
-    return HEADER_BYTES + 1 + length_bytes
+    return ETCD_REQUEST_HEADER_BYTES + 1 + length_bytes

@@ -12,19 +12,19 @@ from enum import Enum
 
 from dqlite_py.records import dataclass
 
-MOST_PER_SECOND = 750  # after a leader change, deadlines are spread out to about this rate
+MAX_EXPIRIES_PER_SECOND = 750  # after a leader change, deadlines are spread out to about this rate
 _HEAP_SLACK = 64
-RETRY_S = 3.0
+REVOKE_RETRY_DELAY_S = 3.0
 
 
 @dataclass(slots=True)
 class _Lease:
     ttl_s: int
     deadline_s: float
-    queued: bool = False  # expired and handed out for revocation, so it cannot be renewed
+    is_revoking: bool = False  # expired and handed out for revocation, so it cannot be renewed
 
 
-class Renewal(Enum):
+class RenewalFailure(Enum):
     """The reason why a lease could not be renewed."""
 
     UNKNOWN = "unknown"
@@ -38,7 +38,7 @@ class Lessor:
         """``grace_s`` extends every lease on promotion, as none could be renewed during the
         election.
         """
-        self.grace_s = grace_s
+        self.grace_period_s = grace_s
         self._leases: dict[int, _Lease] = {}
         # One entry per lease. A renewal does not move the entry; it is reinserted when it reaches
         # the top.
@@ -60,10 +60,10 @@ class Lessor:
             if not ttl_s:
                 self._add(lease, 0, now_s)
                 continue
-            deadline_s = now_s + ttl_s + self.grace_s
+            deadline_s = now_s + ttl_s + self.grace_period_s
             if deadline_s >= window_s + 1.0:
                 window_s, used = deadline_s, 0
-            elif used >= MOST_PER_SECOND:
+            elif used >= MAX_EXPIRIES_PER_SECOND:
                 window_s, used = window_s + 1.0, 0
             used += 1
             self._add(lease, ttl_s, max(deadline_s, window_s))
@@ -77,77 +77,77 @@ class Lessor:
         """Track exactly ``leases``: add missing ones with their full TTL and drop all others."""
         current = dict(leases)
         for lease in [lease for lease in self._leases if lease not in current]:
-            self.revoked(lease)
+            self.remove_lease(lease)
         for lease, ttl_s in current.items():
             if lease not in self._leases:
-                self.granted(lease, ttl_s, now_s)
+                self.add_lease(lease, ttl_s, now_s)
 
-    def granted(self, lease: int, ttl_s: int, now_s: float) -> None:
+    def add_lease(self, lease: int, ttl_s: int, now_s: float) -> None:
         """Start the TTL of a lease whose grant was committed, unless it is already tracked."""
         if lease not in self._leases:
             self._add(lease, ttl_s, now_s + ttl_s)
 
-    def revoked(self, lease: int) -> None:
+    def remove_lease(self, lease: int) -> None:
         """Stop tracking a lease whose revocation was committed. An unknown lease is ignored."""
         self._leases.pop(lease, None)
         if len(self._heap) > 2 * len(self._leases) + _HEAP_SLACK:
             # Rebuild the heap, or entries of revoked leases would stay in it for their whole TTL.
-            kept = ((found.deadline_s, lease) for lease, found in self._leases.items())
+            kept = ((entry.deadline_s, lease) for lease, entry in self._leases.items())
             self._heap = list(kept)
             heapq.heapify(self._heap)
 
-    def renew(self, lease: int, now_s: float) -> int | Renewal:
+    def renew(self, lease: int, now_s: float) -> int | RenewalFailure:
         """Reset a lease's deadline to its full TTL and return the TTL, or the reason for the
         failure.
         """
-        found = self._leases.get(lease)
-        if found is None:
-            return Renewal.UNKNOWN
-        if found.queued or now_s >= found.deadline_s:
-            return Renewal.EXPIRED
-        found.deadline_s = now_s + found.ttl_s
-        return found.ttl_s
+        entry = self._leases.get(lease)
+        if entry is None:
+            return RenewalFailure.UNKNOWN
+        if entry.is_revoking or now_s >= entry.deadline_s:
+            return RenewalFailure.EXPIRED
+        entry.deadline_s = now_s + entry.ttl_s
+        return entry.ttl_s
 
-    def postpone(self, length_s: float) -> None:
+    def extend_all(self, length_s: float) -> None:
         """Extend every deadline by ``length_s``, a time in which no renewal could be received."""
         for lease in self._leases.values():
             lease.deadline_s += length_s
 
     def remaining_s(self, lease: int, now_s: float) -> tuple[float, int] | None:
         """Return a lease's remaining and granted TTL in seconds, or None if it is unknown."""
-        found = self._leases.get(lease)
-        if found is None:
+        entry = self._leases.get(lease)
+        if entry is None:
             return None
-        remaining_s = 0.0 if found.queued else max(0.0, found.deadline_s - now_s)
-        return remaining_s, found.ttl_s
+        remaining_s = 0.0 if entry.is_revoking else max(0.0, entry.deadline_s - now_s)
+        return remaining_s, entry.ttl_s
 
-    def due(self, now_s: float, limit: int) -> list[int]:
+    def take_expired(self, now_s: float, limit: int) -> list[int]:
         """Return up to ``limit`` expired leases, oldest first, and mark them as being revoked."""
         result: list[int] = []
         while self._heap and len(result) < limit and self._heap[0][0] <= now_s:
             _, lease = heapq.heappop(self._heap)
-            found = self._leases.get(lease)
-            if found is None:
+            entry = self._leases.get(lease)
+            if entry is None:
                 continue
-            if found.deadline_s > now_s:
-                heapq.heappush(self._heap, (found.deadline_s, lease))
+            if entry.deadline_s > now_s:
+                heapq.heappush(self._heap, (entry.deadline_s, lease))
                 continue
-            if not found.queued:
-                found.queued = True
+            if not entry.is_revoking:
+                entry.is_revoking = True
                 result.append(lease)
         return result
 
-    def is_queued(self, lease: int) -> bool:
+    def is_revoking(self, lease: int) -> bool:
         """Return whether a lease that ``take_expired`` returned still has to be revoked."""
-        found = self._leases.get(lease)
-        return found is not None and found.queued
+        entry = self._leases.get(lease)
+        return entry is not None and entry.is_revoking
 
-    def revoke_failed(self, lease: int, now_s: float) -> None:
+    def retry_revoke_later(self, lease: int, now_s: float) -> None:
         """Make ``take_expired`` return the lease again after a delay. It remains expired."""
-        found = self._leases.get(lease)
-        if found is not None and found.queued:
-            found.queued = False
-            heapq.heappush(self._heap, (now_s + RETRY_S, lease))
+        entry = self._leases.get(lease)
+        if entry is not None and entry.is_revoking:
+            entry.is_revoking = False
+            heapq.heappush(self._heap, (now_s + REVOKE_RETRY_DELAY_S, lease))
 
     def _add(self, lease: int, ttl_s: int, deadline_s: float) -> None:
         self._leases[lease] = _Lease(ttl_s, deadline_s)

@@ -13,23 +13,25 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from dqlite_py import errors
 
-ROUNDS_UNDER_WAY = 4
-MOST_A_ROUND = 10_000
-ALONE_UNDER_WAY = 256
-ALONE = -1  # returned in place of a TTL: this lease must be renewed by a call of its own
+MAX_BATCHES_IN_FLIGHT = 4
+MAX_LEASES_PER_BATCH = 10_000
+MAX_SINGLE_RENEWALS_IN_FLIGHT = 256
+RENEW_INDIVIDUALLY = (
+    -1
+)  # returned in place of a TTL: this lease must be renewed by a call of its own
 
 
-def encode(numbers: Sequence[int]) -> bytes:
+def encode_int64s(numbers: Sequence[int]) -> bytes:
     """Serialize lease ids or TTLs as the payload of a peer call."""
     return struct.pack(f">{len(numbers)}q", *numbers)
 
 
-def decode(payload: bytes) -> tuple[int, ...]:
+def decode_int64s(payload: bytes) -> tuple[int, ...]:
     """Parse the lease ids or TTLs that ``encode_int64s`` serialized."""
     return struct.unpack(f">{len(payload) // 8}q", payload)
 
 
-class Renewals:
+class RenewalBatcher:
     """Collects lease renewals and sends them to the leader in batches.
 
     ``renew_batch`` sends encoded lease ids to the leader and returns an encoded TTL or
@@ -39,21 +41,21 @@ class Renewals:
 
     def __init__(
         self,
-        ask: Callable[[bytes], Awaitable[bytes]],
-        ask_alone: Callable[[int], Awaitable[int]],
+        renew_batch: Callable[[bytes], Awaitable[bytes]],
+        renew_one: Callable[[int], Awaitable[int]],
     ) -> None:
-        self._ask = ask
-        self._ask_alone = ask_alone
-        self._next: dict[int, asyncio.Future[int]] = {}
-        self._by_themselves: dict[int, asyncio.Future[int]] = {}
-        self._wanted = asyncio.Event()
-        self._alone = asyncio.Semaphore(ALONE_UNDER_WAY)
+        self._renew_batch = renew_batch
+        self._renew_one = renew_one
+        self._pending: dict[int, asyncio.Future[int]] = {}
+        self._individual: dict[int, asyncio.Future[int]] = {}
+        self._has_pending = asyncio.Event()
+        self._individual_slots = asyncio.Semaphore(MAX_SINGLE_RENEWALS_IN_FLIGHT)
 
     async def run(self) -> None:
         """Send batches of pending renewals to the leader until cancelled."""
         async with asyncio.TaskGroup() as group:
-            for _ in range(ROUNDS_UNDER_WAY):
-                group.create_task(self._keep_asking(group))
+            for _ in range(MAX_BATCHES_IN_FLIGHT):
+                group.create_task(self._batch_loop(group))
 
     def renew(self, lease: int) -> asyncio.Future[int]:
         """Queue a renewal, and return a future for the TTL in seconds, which is 0 if the lease is
@@ -63,55 +65,59 @@ class Renewals:
         the call to the leader. While a lease is being renewed individually, which nearly always
         means that it has expired, no second renewal is sent for it.
         """
-        renewed = self._next.get(lease) or self._by_themselves.get(lease)
+        renewed = self._pending.get(lease) or self._individual.get(lease)
         if renewed is None:
-            renewed = self._next[lease] = asyncio.get_running_loop().create_future()
-            self._wanted.set()
+            renewed = self._pending[lease] = asyncio.get_running_loop().create_future()
+            self._has_pending.set()
         return renewed
 
-    async def _keep_asking(self, group: asyncio.TaskGroup) -> None:
+    async def _batch_loop(self, group: asyncio.TaskGroup) -> None:
         while True:
-            await self._wanted.wait()
-            taken = {lease: self._next.pop(lease) for lease in [*self._next][:MOST_A_ROUND]}
-            if not self._next:
-                self._wanted.clear()
-            for lease, renewed in (await self._round(taken)).items():
+            await self._has_pending.wait()
+            batch = {
+                lease: self._pending.pop(lease) for lease in [*self._pending][:MAX_LEASES_PER_BATCH]
+            }
+            if not self._pending:
+                self._has_pending.clear()
+            for lease, renewed in (await self._send_batch(batch)).items():
                 # Batches do not wait for these: revoking many expired leases can take long.
-                self._by_themselves[lease] = renewed
-                group.create_task(self._renew_alone(lease, renewed))
+                self._individual[lease] = renewed
+                group.create_task(self._renew_individually(lease, renewed))
 
-    async def _round(self, taken: dict[int, asyncio.Future[int]]) -> dict[int, asyncio.Future[int]]:
+    async def _send_batch(
+        self, batch: dict[int, asyncio.Future[int]]
+    ) -> dict[int, asyncio.Future[int]]:
         """Renew a batch of leases, and return those that must be renewed individually."""
-        if not taken:
+        if not batch:
             return {}
         try:
-            found = decode(await self._ask(encode([*taken])))
+            ttls = decode_int64s(await self._renew_batch(encode_int64s([*batch])))
         except errors.PeerFailed:  # a leader of an older version does not support batches
-            return taken
+            return batch
         except errors.DqliteError as failure:
-            for renewed in taken.values():
+            for renewed in batch.values():
                 _fail(renewed, failure)
             return {}
-        alone = {}
-        for ttl_s, (lease, renewed) in zip(found, taken.items(), strict=True):
-            if ttl_s == ALONE:
-                alone[lease] = renewed
+        individual = {}
+        for ttl_s, (lease, renewed) in zip(ttls, batch.items(), strict=True):
+            if ttl_s == RENEW_INDIVIDUALLY:
+                individual[lease] = renewed
             elif not renewed.done():
                 renewed.set_result(ttl_s)
-        return alone
+        return individual
 
-    async def _renew_alone(self, lease: int, renewed: asyncio.Future[int]) -> None:
+    async def _renew_individually(self, lease: int, renewed: asyncio.Future[int]) -> None:
         try:
-            async with self._alone:
-                ttl_s = await self._ask_alone(lease)
+            async with self._individual_slots:
+                ttl_s = await self._renew_one(lease)
             if not renewed.done():
                 renewed.set_result(ttl_s)
         except errors.DqliteError as failure:
             _fail(renewed, failure)
         finally:
             # A later batch may have replaced the entry.
-            if self._by_themselves.get(lease) is renewed:
-                del self._by_themselves[lease]
+            if self._individual.get(lease) is renewed:
+                del self._individual[lease]
 
 
 def _fail(renewed: asyncio.Future[int], failure: errors.DqliteError) -> None:

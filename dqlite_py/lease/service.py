@@ -14,30 +14,35 @@ from functools import partial
 from dqlite_py import errors
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv import leases, permissions
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.machine import EtcdMachine, LeaseChanges
-from dqlite_py.kv.quota import LEASE_BYTES, Quota
-from dqlite_py.lease.lessor import Lessor, Renewal
-from dqlite_py.lease.renewals import ALONE, Renewals, decode, encode
-from dqlite_py.loop.askers import checking
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.machine import EtcdStateMachine, LeaseChanges
+from dqlite_py.kv.quota import LEASE_COST_BYTES, StorageQuota
+from dqlite_py.lease.lessor import Lessor, RenewalFailure
+from dqlite_py.lease.renewals import (
+    RENEW_INDIVIDUALLY,
+    RenewalBatcher,
+    decode_int64s,
+    encode_int64s,
+)
+from dqlite_py.loop.askers import bypass_backpressure
 from dqlite_py.metrics.durations import Histogram
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.replica.contract import ReplicaPort, Session
-from dqlite_py.seams import Random, until_next
+from dqlite_py.replica.contract import ReplicaPort, SqlConnection
+from dqlite_py.seams import Random, delay_to_next_multiple
 
 MAX_TTL_S = 9_000_000_000  # etcd behaviour
-SCAN_S = 0.5
-LATE_S = 0.1  # a timer that fires later than this means that the process was stalled
-MOST_AT_ONCE = 500
+EXPIRY_SCAN_INTERVAL_S = 0.5
+STALL_THRESHOLD_S = 0.1  # a timer that fires later than this means that the process was stalled
+MAX_QUEUED_REVOKES = 500
 REVOKES_IN_FLIGHT = 16
-_RELOAD_PAUSE_S = 0.1
+_RELOAD_DELAY_S = 0.1
 _ID_LIMIT = 1 << 63
-_TTL_S = tuple(float(2**power) for power in range(24))  # etcd's histogram buckets
-_KEEP_ALIVE = "lease.keep_alive"
-_RENEW = "lease.renew"
-_TIME_TO_LIVE = "lease.time_to_live"
-_RETRY_PAUSE_S = 0.05
-_LEADERLESS = (
+_TTL_BUCKETS_S = tuple(float(2**power) for power in range(24))  # etcd's histogram buckets
+_KEEP_ALIVE_CALL = "lease.keep_alive"
+_RENEW_BATCH_CALL = "lease.renew"
+_TIME_TO_LIVE_CALL = "lease.time_to_live"
+_RETRY_DELAY_S = 0.05
+_LEADERLESS_ERRORS = (
     errors.NoLeader,
     errors.NotLeader,
     errors.LeaderChanged,
@@ -48,27 +53,27 @@ _LEADERLESS = (
 logger = logging.getLogger(__name__)
 
 
-class LeaseTables:
+class LeaseStore:
     """Reads the replicated lease tables, submits changes to them, and authorizes lease requests."""
 
     def __init__(
-        self, replica: ReplicaPort, machine: EtcdMachine, quota: Quota | None = None
+        self, replica: ReplicaPort, machine: EtcdStateMachine, quota: StorageQuota | None = None
     ) -> None:
         self.machine = machine
         self._replica = replica
-        self._quota = quota or Quota(replica, machine, -1)
+        self._quota = quota or StorageQuota(replica, machine, -1)
 
-    def load(self, session: Session) -> list[tuple[int, int]]:
+    def load(self, session: SqlConnection) -> list[tuple[int, int]]:
         """Return all leases as (id, ttl_s), ordered by id."""
-        return leases.load(session) if self.machine.has_schema else []
+        return leases.load_leases(session) if self.machine.has_schema else []
 
     async def grant(
         self, request: rpc_pb2.LeaseGrantRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseGrantResponse:
         """Grant a lease with the id and TTL in the request. Raises LeaseExists or NoSpace."""
-        if not self._quota.fits(LEASE_BYTES):
-            await self._quota.refuse()
-        command = Command(Kind.LEASE_GRANT, request, caller=caller)
+        if not self._quota.has_space_for(LEASE_COST_BYTES):
+            await self._quota.raise_no_space()
+        command = KvCommand(KvCommandKind.LEASE_GRANT, request, caller=caller)
         response: rpc_pb2.LeaseGrantResponse = await self._replica.write(command)
         return response
 
@@ -76,43 +81,47 @@ class LeaseTables:
         self, request: rpc_pb2.LeaseRevokeRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseRevokeResponse:
         """Revoke a lease and delete its keys; raises LeaseNotFound."""
-        command = Command(Kind.LEASE_REVOKE, request, caller=caller)
+        command = KvCommand(KvCommandKind.LEASE_REVOKE, request, caller=caller)
         response: rpc_pb2.LeaseRevokeResponse = await self._replica.write(command)
         return response
 
-    async def permit_renewal(self, lease: int, caller: Caller | None) -> None:
+    async def authorize_renewal(self, lease: int, caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may write all keys attached to a lease."""
-        book = self.machine.auth
-        state = await book.known()
+        auth = self.machine.auth
+        state = await auth.committed_state()
         if state.is_root(caller):
             return
         state.require_user(caller)
-        with checking():
-            keys = await self._replica.read_gated(lambda session: leases.keys(session, lease))
-        permissions.check_lease_write(state, caller, keys)
+        with bypass_backpressure():
+            keys = await self._replica.read_committed(
+                lambda session: leases.keys_of_lease(session, lease)
+            )
+        permissions.authorize_lease_write(state, caller, keys)
 
-    async def permit_sight(self, keys: Sequence[bytes], caller: Caller | None) -> None:
+    async def authorize_key_read(self, keys: Sequence[bytes], caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may read ``keys``, which the leader returned."""
-        book = self.machine.auth
-        if book.is_off and not keys:
+        auth = self.machine.auth
+        if auth.is_auth_disabled and not keys:
             return
-        await self._replica.barrier()  # the leader may have newer users and roles than this member
-        state = await book.known()
+        await (
+            self._replica.read_barrier()
+        )  # the leader may have newer users and roles than this member
+        state = await auth.committed_state()
         state.require_user(caller)
-        permissions.check_lease_read(state, caller, keys)
+        permissions.authorize_lease_read(state, caller, keys)
 
-    async def permit_list(self, caller: Caller | None) -> None:
+    async def authorize_list(self, caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may read the keys attached to every lease."""
-        state = await self.machine.auth.known()
+        state = await self.machine.auth.committed_state()
         if state.is_root(caller):
             return
         state.require_user(caller)
 
-        def check(session: Session) -> None:
-            permissions.check_lease_read(state, caller, leases.attached_keys(session))
+        def check(session: SqlConnection) -> None:
+            permissions.authorize_lease_read(state, caller, leases.all_attached_keys(session))
 
-        with checking():
-            await self._replica.read_gated(check)
+        with bypass_backpressure():
+            await self._replica.read_committed(check)
 
     async def expire(self, lease: int, guard: Callable[[], bool]) -> None:
         """Revoke an expired lease, provided that ``guard()`` is still true when the command
@@ -124,17 +133,19 @@ class LeaseTables:
         the expiry would be retried forever and block other writes.
         """
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
-        revocation = Command(Kind.LEASE_EXPIRE, request, guard)
+        revocation = KvCommand(KvCommandKind.LEASE_EXPIRE, request, guard)
         try:
             await self._replica.write(revocation)
         except errors.RequestTooLarge:
-            left = partial(leases.has_keys, lease=lease)
-            while guard() and await self._replica.read_gated(left):
-                await self._replica.write(Command(Kind.LEASE_EXPIRE_PART, request, guard))
+            left = partial(leases.lease_has_keys, lease=lease)
+            while guard() and await self._replica.read_committed(left):
+                await self._replica.write(
+                    KvCommand(KvCommandKind.LEASE_EXPIRE_PART, request, guard)
+                )
             await self._replica.write(revocation)
 
 
-class Expiry:
+class LeaseExpirer:
     """The leader's task that keeps the lessor up to date and revokes expired leases.
 
     The lessor holds deadlines only between ``leadership_started`` and ``leadership_stopped``. It
@@ -144,7 +155,7 @@ class Expiry:
     def __init__(
         self,
         replica: ReplicaPort,
-        tables: LeaseTables,
+        tables: LeaseStore,
         lessor: Lessor,
         now_s: Callable[[], float],
     ) -> None:
@@ -153,28 +164,30 @@ class Expiry:
         self._lessor = lessor
         self._now_s = now_s
         self._leading_term: int | None = None
-        self._spell = 0  # incremented on each start, which can happen twice within one Raft term
+        self._leadership_count = (
+            0  # incremented on each start, which can happen twice within one Raft term
+        )
         # Changes applied while the table is being loaded.
-        self._missed: list[tuple[int, int]] | None = None
+        self._changes_during_load: list[tuple[int, int]] | None = None
         self._promoted = False
         self._load_wanted = asyncio.Event()
-        self._known = asyncio.Event()  # set when all leases are loaded, or leadership is lost
-        self._looks_s = now_s()  # when the next stall check is due
-        self._revokes: asyncio.Queue[int] = asyncio.Queue(maxsize=MOST_AT_ONCE)
+        self._loaded = asyncio.Event()  # set when all leases are loaded, or leadership is lost
+        self._next_stall_check_s = now_s()  # when the next stall check is due
+        self._revokes: asyncio.Queue[int] = asyncio.Queue(maxsize=MAX_QUEUED_REVOKES)
         self._waiting: dict[int, list[asyncio.Future[None]]] = {}
-        self.expired = 0  # leases that this member has expired since the process started
-        tables.machine.subscribe_leases(self._changed)
+        self.expired_total = 0  # leases that this member has expired since the process started
+        tables.machine.subscribe_leases(self._on_lease_changes)
         replica.add_leadership_listener(self)
 
     # --- leadership listener -------------------------------------------------------------------
     def leadership_started(self, term: int) -> None:
         """Start loading all leases into the lessor. Renewals wait until that is done."""
         self._lessor.demote()
-        self._lessor.grace_s = self._replica.election_timeout_s
+        self._lessor.grace_period_s = self._replica.election_timeout_s
         self._leading_term = term
-        self._spell += 1
+        self._leadership_count += 1
         self._promoted = False
-        self._known.clear()
+        self._loaded.clear()
         self._load_wanted.set()
 
     def leadership_stopped(self) -> None:
@@ -182,7 +195,7 @@ class Expiry:
         self._leading_term = None
         self._promoted = False
         self._lessor.demote()
-        self._known.set()
+        self._loaded.set()
         for waiting in self._waiting.values():
             for waiter in waiting:
                 if not waiter.done():
@@ -190,13 +203,13 @@ class Expiry:
         self._waiting.clear()
 
     # --- used by the service -------------------------------------------------------------------
-    async def loaded(self) -> None:
+    async def wait_until_loaded(self) -> None:
         """Wait until the lessor has loaded all leases. Raises NotLeader if leadership is lost."""
-        await self._known.wait()
+        await self._loaded.wait()
         if self._leading_term is None:
             raise errors.NotLeader
 
-    async def revoked(self, lease: int) -> None:
+    async def wait_until_revoked(self, lease: int) -> None:
         """Wait until an expired lease's revocation is applied. Raises LeaderChanged."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(lease, []).append(waiter)
@@ -212,21 +225,21 @@ class Expiry:
     async def run(self) -> None:
         """Run the tasks that load leases, find expired ones and revoke them, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_loading())
-            group.create_task(self._keep_time())
-            group.create_task(self._keep_scanning())
+            group.create_task(self._load_loop())
+            group.create_task(self._stall_check_loop())
+            group.create_task(self._scan_loop())
             for _ in range(REVOKES_IN_FLIGHT):
-                group.create_task(self._keep_revoking())
+                group.create_task(self._revoke_loop())
 
     # --- committed changes ---------------------------------------------------------------------
-    def _changed(self, changes: LeaseChanges) -> None:
+    def _on_lease_changes(self, changes: LeaseChanges) -> None:
         if self._leading_term is None:
             return
         if changes is None:
             self._load_wanted.set()
             return
-        if self._missed is not None:
-            self._missed.extend(changes)
+        if self._changes_during_load is not None:
+            self._changes_during_load.extend(changes)
         if self._promoted:
             self._apply(changes)
 
@@ -234,114 +247,114 @@ class Expiry:
         now_s = self._now_s()
         for lease, ttl_s in changes:
             if ttl_s < 0:
-                self._lessor.revoked(lease)
-                self._release(lease)
+                self._lessor.remove_lease(lease)
+                self._wake_waiters(lease)
             else:
-                self._lessor.granted(lease, ttl_s, now_s)
+                self._lessor.add_lease(lease, ttl_s, now_s)
 
-    def _release(self, lease: int) -> None:
+    def _wake_waiters(self, lease: int) -> None:
         for waiter in self._waiting.pop(lease, ()):
             if not waiter.done():
                 waiter.set_result(None)
 
     # --- tasks ---------------------------------------------------------------------------------
-    async def _keep_loading(self) -> None:
+    async def _load_loop(self) -> None:
         while True:
             await self._load_wanted.wait()
             self._load_wanted.clear()
             if self._leading_term is None:
                 continue
             try:
-                await self._load(self._spell)
+                await self._load(self._leadership_count)
             except errors.DqliteError as failure:
                 if isinstance(failure, errors.Fatal):
                     raise
                 logger.info("leases can not be read yet: %s", failure)
                 self._load_wanted.set()
-                await asyncio.sleep(_RELOAD_PAUSE_S)
+                await asyncio.sleep(_RELOAD_DELAY_S)
 
-    async def _load(self, spell: int) -> None:
+    async def _load(self, leadership_count: int) -> None:
         # A change applied during the read may or may not be in its result. Applying it twice is
         # harmless.
-        self._missed = []
+        self._changes_during_load = []
         try:
-            leases = await self._replica.read_gated(self._tables.load)
-            if self._leading_term is None or self._spell != spell:
+            leases = await self._replica.read_committed(self._tables.load)
+            if self._leading_term is None or self._leadership_count != leadership_count:
                 self._load_wanted.set()
                 return
             if self._promoted:
                 self._lessor.reconcile(leases, self._now_s())
                 known = {lease for lease, _ in leases}
                 for lease in [lease for lease in self._waiting if lease not in known]:
-                    self._release(lease)
+                    self._wake_waiters(lease)
             else:
                 self._lessor.promote(leases, self._now_s())
-            self._apply(self._missed)
+            self._apply(self._changes_during_load)
             self._promoted = True
-            self._known.set()
+            self._loaded.set()
         finally:
-            self._missed = None
+            self._changes_during_load = None
 
-    async def _keep_time(self) -> None:
+    async def _stall_check_loop(self) -> None:
         # A separate task, because the scan can block for long and would miss a stall in that time.
         while True:
-            wait_s = until_next(self._now_s(), SCAN_S)
-            self._looks_s = self._now_s() + wait_s
+            wait_s = delay_to_next_multiple(self._now_s(), EXPIRY_SCAN_INTERVAL_S)
+            self._next_stall_check_s = self._now_s() + wait_s
             await asyncio.sleep(wait_s)
-            self._excuse()
+            self._compensate_for_stall()
 
-    def _excuse(self) -> None:
+    def _compensate_for_stall(self) -> None:
         """If the process has just been stalled, extend all deadlines by the length of the stall."""
-        late_s = self._now_s() - self._looks_s
-        if late_s > LATE_S:
-            self._lessor.postpone(late_s)
-            self._looks_s += late_s
+        late_s = self._now_s() - self._next_stall_check_s
+        if late_s > STALL_THRESHOLD_S:
+            self._lessor.extend_all(late_s)
+            self._next_stall_check_s += late_s
 
-    async def _keep_scanning(self) -> None:
+    async def _scan_loop(self) -> None:
         while True:
-            await asyncio.sleep(until_next(self._now_s(), SCAN_S))
+            await asyncio.sleep(delay_to_next_multiple(self._now_s(), EXPIRY_SCAN_INTERVAL_S))
             if not self._promoted:
                 continue
-            self._excuse()  # also here, because this task may wake before the stall check
+            self._compensate_for_stall()  # also here, because this task may wake before the stall check
             # Fixed for the whole scan: leases that expire during it can still be renewed.
             now_s = self._now_s()
-            while due := self._lessor.due(now_s, MOST_AT_ONCE):
-                if not await self._still_leads(due):
+            while due := self._lessor.take_expired(now_s, MAX_QUEUED_REVOKES):
+                if not await self._confirm_leadership(due):
                     break
                 for lease in due:
                     await self._revokes.put(lease)
 
-    async def _still_leads(self, due: list[int]) -> bool:
+    async def _confirm_leadership(self, due: list[int]) -> bool:
         # A leader that was stalled may see leases as expired that a new leader has renewed since.
         try:
-            await self._replica.barrier()
+            await self._replica.read_barrier()
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
             logger.info("%d expired leases wait for a leader: %s", len(due), failure)
             for lease in due:
-                self._lessor.revoke_failed(lease, self._now_s())
+                self._lessor.retry_revoke_later(lease, self._now_s())
             return False
         return True
 
-    async def _keep_revoking(self) -> None:
+    async def _revoke_loop(self) -> None:
         while True:
             lease = await self._revokes.get()
-            if not self._lessor.is_queued(lease):
+            if not self._lessor.is_revoking(lease):
                 continue
             # The command may stay queued through an election that this member wins again. By then
             # another leader may have renewed the lease, and the lessor has been reset. A client may
             # also have revoked the lease and granted a new one with the same id.
-            is_over = partial(self._lessor.is_queued, lease)
+            is_over = partial(self._lessor.is_revoking, lease)
             try:
                 await self._tables.expire(lease, is_over)
-                self.expired += 1
+                self.expired_total += 1
             except errors.LeaseNotFound:
                 # Otherwise a new lease has been granted with this id.
-                if self._lessor.is_queued(lease):
-                    self._lessor.revoked(lease)
-                    self._release(lease)
+                if self._lessor.is_revoking(lease):
+                    self._lessor.remove_lease(lease)
+                    self._wake_waiters(lease)
             except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
                 logger.info("revoking lease %x failed, will be repeated: %s", lease, failure)
-                self._lessor.revoke_failed(lease, self._now_s())
+                self._lessor.retry_revoke_later(lease, self._now_s())
 
 
 class LeaseService:
@@ -356,7 +369,7 @@ class LeaseService:
     def __init__(
         self,
         replica: ReplicaPort,
-        tables: LeaseTables,
+        tables: LeaseStore,
         random: Random,
         now_s: Callable[[], float],
         *,
@@ -371,20 +384,24 @@ class LeaseService:
         self._min_ttl_s = -int(-1.5 * election_timeout_s // 1)
         self._timeout_s = 5.0 + 2 * election_timeout_s
         self._lessor = Lessor(grace_s=election_timeout_s)
-        self._expiry = Expiry(replica, tables, self._lessor, now_s)
-        self._renewals = Renewals(partial(self._ask_leader, _RENEW), self._renew_alone)
-        self.renewed = 0  # renewals that this member has served as leader since the process started
-        replica.register_call(_RENEW, self._serve_renewals)
-        replica.register_call(_KEEP_ALIVE, self._serve_keep_alive)
-        replica.register_call(_TIME_TO_LIVE, self._serve_time_to_live)
+        self._expirer = LeaseExpirer(replica, tables, self._lessor, now_s)
+        self._renewals = RenewalBatcher(
+            partial(self._call_leader, _RENEW_BATCH_CALL), self._renew_one
+        )
+        self.renewed_total = (
+            0  # renewals that this member has served as leader since the process started
+        )
+        replica.register_call(_RENEW_BATCH_CALL, self._serve_renewals)
+        replica.register_call(_KEEP_ALIVE_CALL, self._serve_keep_alive)
+        replica.register_call(_TIME_TO_LIVE_CALL, self._serve_time_to_live)
 
     @property
-    def expired(self) -> int:
+    def expired_total(self) -> int:
         """The number of leases that this member has expired as leader since the process started."""
-        return self._expiry.expired
+        return self._expirer.expired_total
 
     @property
-    def count(self) -> int:
+    def lease_count(self) -> int:
         """The number of existing leases. Raises NotLeader on any member but the leader."""
         if not self._replica.is_leader:
             raise errors.NotLeader
@@ -393,7 +410,7 @@ class LeaseService:
     async def run(self) -> None:
         """Forward renewals to the leader, and expire leases while this member is the leader."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._expiry.run())
+            group.create_task(self._expirer.run())
             group.create_task(self._renewals.run())
 
     async def grant(
@@ -425,35 +442,35 @@ class LeaseService:
         revision later than the lease's revocation. For an expired lease the response waits until
         the revocation is applied. Raises RequestTimeout.
         """
-        await self._tables.permit_renewal(request.ID, caller)
+        await self._tables.authorize_renewal(request.ID, caller)
         revision = self._tables.machine.revision
         ttl_s = await asyncio.shield(self._renewals.renew(request.ID))
         header = rpc_pb2.ResponseHeader(revision=revision)
         return rpc_pb2.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s)
 
-    def renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
+    def start_renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
         """Start a renewal like ``keep_alive``, but without needing a task for each lease.
 
         Returns the revision for the response header and a future for the TTL, which other callers
         may share. Returns None if authentication is on, because the caller must then be authorized
         by ``keep_alive``.
         """
-        if not self._tables.machine.auth.is_off:
+        if not self._tables.machine.auth.is_auth_disabled:
             return None
         return self._tables.machine.revision, self._renewals.renew(lease)
 
-    async def _renew_alone(self, lease: int) -> int:
+    async def _renew_one(self, lease: int) -> int:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-        answer = await self._ask_leader(_KEEP_ALIVE, request.SerializeToString())
-        return int(rpc_pb2.LeaseKeepAliveResponse.FromString(answer).TTL)
+        reply = await self._call_leader(_KEEP_ALIVE_CALL, request.SerializeToString())
+        return int(rpc_pb2.LeaseKeepAliveResponse.FromString(reply).TTL)
 
     async def time_to_live(
         self, request: rpc_pb2.LeaseTimeToLiveRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseTimeToLiveResponse:
         """Return a lease's remaining TTL in seconds, -1 if it is unknown. Raises RequestTimeout."""
-        answer = await self._ask_leader(_TIME_TO_LIVE, request.SerializeToString())
-        response = rpc_pb2.LeaseTimeToLiveResponse.FromString(answer)
-        await self._tables.permit_sight(response.keys, caller)
+        reply = await self._call_leader(_TIME_TO_LIVE_CALL, request.SerializeToString())
+        response = rpc_pb2.LeaseTimeToLiveResponse.FromString(reply)
+        await self._tables.authorize_key_read(response.keys, caller)
         response.header.revision = self._tables.machine.revision
         return response
 
@@ -466,8 +483,8 @@ class LeaseService:
 
         The leader orders them by remaining TTL (etcd behaviour); other members order them by id.
         """
-        await self._tables.permit_list(caller)
-        known = await self._replica.read_gated(self._tables.load)
+        await self._tables.authorize_list(caller)
+        known = await self._replica.read_committed(self._tables.load)
         now_s = self._now_s()
         known.sort(key=lambda lease: self._lessor.remaining_s(lease[0], now_s) or (0.0, 0))
         response = rpc_pb2.LeaseLeasesResponse()
@@ -475,7 +492,7 @@ class LeaseService:
         response.leases.extend([rpc_pb2.LeaseStatus(ID=lease) for lease, _ in known])
         return response
 
-    async def _ask_leader(self, method: str, payload: bytes) -> bytes:
+    async def _call_leader(self, method: str, payload: bytes) -> bytes:
         """Send a peer call to the leader, retrying during a leader change; the calls are
         idempotent.
         """
@@ -484,64 +501,66 @@ class LeaseService:
                 while True:
                     try:
                         return await self._replica.call_leader(method, payload, self._timeout_s)
-                    except _LEADERLESS:
-                        await asyncio.sleep(_RETRY_PAUSE_S)
+                    except _LEADERLESS_ERRORS:
+                        await asyncio.sleep(_RETRY_DELAY_S)
         except TimeoutError:
             raise errors.RequestTimeout from None
 
     async def _serve_renewals(self, payload: bytes) -> bytes:
         """Serve a batch of renewals on the leader. An expired lease gets ``RENEW_INDIVIDUALLY``."""
-        asked = decode(payload)
+        lease_ids = decode_int64s(payload)
         # Renew first, so that no lease expires while leadership is being confirmed.
-        for lease in asked:
+        for lease in lease_ids:
             self._lessor.renew(lease, self._now_s())
-        await self._lead()
+        await self._require_leadership()
         now_s = self._now_s()
-        renewed = [self._lessor.renew(lease, now_s) for lease in asked]
-        self.renewed += sum(isinstance(one, int) for one in renewed)
-        instead = {Renewal.UNKNOWN: 0, Renewal.EXPIRED: ALONE}
-        return encode([one if isinstance(one, int) else instead[one] for one in renewed])
+        renewed = [self._lessor.renew(lease, now_s) for lease in lease_ids]
+        self.renewed_total += sum(isinstance(one, int) for one in renewed)
+        instead = {RenewalFailure.UNKNOWN: 0, RenewalFailure.EXPIRED: RENEW_INDIVIDUALLY}
+        return encode_int64s([one if isinstance(one, int) else instead[one] for one in renewed])
 
     async def _serve_keep_alive(self, payload: bytes) -> bytes:
         request = rpc_pb2.LeaseKeepAliveRequest.FromString(payload)
-        await self._lead()
+        await self._require_leadership()
         renewed = self._lessor.renew(request.ID, self._now_s())
-        self.renewed += isinstance(renewed, int)
-        if renewed is Renewal.EXPIRED:
-            await self._expiry.revoked(request.ID)
+        self.renewed_total += isinstance(renewed, int)
+        if renewed is RenewalFailure.EXPIRED:
+            await self._expirer.wait_until_revoked(request.ID)
         ttl_s = renewed if isinstance(renewed, int) else 0
         return rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl_s).SerializeToString()
 
     async def _serve_time_to_live(self, payload: bytes) -> bytes:
         request = rpc_pb2.LeaseTimeToLiveRequest.FromString(payload)
-        await self._lead()
+        await self._require_leadership()
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-        found = self._lessor.remaining_s(request.ID, self._now_s())
-        if found is None:
+        remaining = self._lessor.remaining_s(request.ID, self._now_s())
+        if remaining is None:
             return response.SerializeToString()
-        response.TTL = int(found[0])
-        response.grantedTTL = found[1]
+        response.TTL = int(remaining[0])
+        response.grantedTTL = remaining[1]
         if request.keys:
-            attached = await self._replica.read_gated(partial(leases.keys, lease=request.ID))
+            attached = await self._replica.read_committed(
+                partial(leases.keys_of_lease, lease=request.ID)
+            )
             response.keys.extend(attached)
         return response.SerializeToString()
 
-    async def _lead(self) -> None:
+    async def _require_leadership(self) -> None:
         """Confirm leadership and wait until all leases are loaded. Raises NotLeader."""
         if not self._replica.is_leader:
             raise errors.NotLeader
-        await self._replica.barrier()
-        await self._expiry.loaded()
+        await self._replica.read_barrier()
+        await self._expirer.wait_until_loaded()
 
 
-class LeaseTimes:
+class LeaseTtlMetrics:
     """A histogram of the TTLs of granted leases. It may miss batches with very many grants."""
 
-    def __init__(self, machine: EtcdMachine) -> None:
-        self.ttl_s = Histogram(_TTL_S)
-        machine.subscribe_leases(self._changed)
+    def __init__(self, machine: EtcdStateMachine) -> None:
+        self.ttl_s = Histogram(_TTL_BUCKETS_S)
+        machine.subscribe_leases(self._on_lease_changes)
 
-    def _changed(self, changes: Sequence[tuple[int, int]] | None) -> None:
+    def _on_lease_changes(self, changes: Sequence[tuple[int, int]] | None) -> None:
         for _, ttl_s in changes or ():
             if ttl_s >= 0:
                 self.ttl_s.observe(ttl_s)

@@ -15,7 +15,7 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 
-class Answer(Generic[T]):
+class Promise(Generic[T]):
     """The eventual result of one request, set once. Use it only on the event loop.
 
     It works like an ``asyncio.Future``, with two differences: it has only one callback, and that
@@ -24,14 +24,14 @@ class Answer(Generic[T]):
     """
 
     __slots__ = (
-        "_again",
-        "_again_after",
         "_callback",
         "_done",
+        "_retry",
+        "_retry_errors",
         "_steps",
         "_value",
-        "deliver",
         "error",
+        "flush_callbacks",
     )
 
     def __init__(self) -> None:
@@ -39,36 +39,36 @@ class Answer(Generic[T]):
         self._value: Any = None
         self.error: BaseException | None = None  # set by the producer, or raised by a ``then`` step
         self._steps: tuple[Callable[[Any], Any], ...] = ()
-        self._callback: Callable[[Answer[Any]], object] | None = None
-        self._again: Callable[[], Awaitable[Any]] | None = None
-        self._again_after: tuple[type[BaseException], ...] = ()
+        self._callback: Callable[[Promise[Any]], object] | None = None
+        self._retry: Callable[[], Awaitable[Any]] | None = None
+        self._retry_errors: tuple[type[BaseException], ...] = ()
         # Set by a consumer whose callback only queues the result; it processes that queue. The
         # producer may call it, which saves the client one event loop iteration.
-        self.deliver: Callable[[], None] | None = None
+        self.flush_callbacks: Callable[[], None] | None = None
 
     # --- for the consumer -------------------------------------------------------------------------
 
-    def then(self, step: Callable[[T], U]) -> Answer[U]:
+    def then(self, step: Callable[[T], U]) -> Promise[U]:
         """Transform the result with ``step``, and return this same promise.
 
         Steps run in the order added, when the result is first read. An exception from a step
         becomes the promise's error.
         """
         self._steps = (*self._steps, step) if self._steps else (step,)
-        changed: Answer[Any] = self
+        changed: Promise[Any] = self
         return changed
 
-    def otherwise(
-        self, errors: tuple[type[BaseException], ...], again: Callable[[], Awaitable[T]]
+    def retry_on(
+        self, errors: tuple[type[BaseException], ...], retry: Callable[[], Awaitable[T]]
     ) -> None:
         """Get the result from ``retry`` instead if the promise fails with one of ``errors``.
 
         The retry runs when the promise is awaited; see ``needs_retry``.
         """
-        self._again_after = errors
-        self._again = again
+        self._retry_errors = errors
+        self._retry = retry
 
-    def add_done_callback(self, callback: Callable[[Answer[T]], object]) -> None:
+    def add_done_callback(self, callback: Callable[[Promise[T]], object]) -> None:
         """Call ``callback(self)`` when the promise is done, or now if it is.
 
         Only one callback is allowed.
@@ -87,9 +87,9 @@ class Answer(Generic[T]):
         return True
 
     @property
-    def goes_on(self) -> bool:
+    def needs_retry(self) -> bool:
         """Whether the promise failed with a ``retry_on`` error, and must be awaited to retry."""
-        return isinstance(self.error, self._again_after)
+        return isinstance(self.error, self._retry_errors)
 
     def done(self) -> bool:
         """Return whether the promise has a result or an error."""
@@ -131,9 +131,9 @@ class Answer(Generic[T]):
             except asyncio.CancelledError:
                 self.cancel()
                 raise
-        if self.goes_on:
-            assert self._again is not None
-            self._value = yield from self._again().__await__()
+        if self.needs_retry:
+            assert self._retry is not None
+            self._value = yield from self._retry().__await__()
             self.error = None
         return self.result()
 
@@ -148,7 +148,7 @@ class Answer(Generic[T]):
         if callback is not None:
             callback(self)
 
-    def end(self, error: Exception | None) -> None:
+    def resolve_if_pending(self, error: Exception | None) -> None:
         """Complete the promise with ``error`` or the result None, unless it is already done."""
         if not self._done:
             self.error = error

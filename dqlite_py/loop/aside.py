@@ -13,13 +13,13 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Aside:
+class BoundedExecutor:
     """Runs blocking functions in threads, at most ``max_concurrent`` at a time; the rest wait."""
 
-    def __init__(self, at_once: int, *, for_tenants: bool = False) -> None:
+    def __init__(self, max_concurrent: int, *, for_tenants: bool = False) -> None:
         """With ``for_tenants``, jobs get new threads; logins and snapshots need the shared pool."""
         self._for_tenants = for_tenants
-        self._turn = asyncio.Semaphore(at_once)
+        self._slots = asyncio.Semaphore(max_concurrent)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
         """Run ``work`` in a thread, and return its result or raise its exception.
@@ -27,18 +27,18 @@ class Aside:
         A thread cannot be stopped, so started work keeps its slot until it ends, even if the caller
         is cancelled. Clients that send requests and disconnect therefore get no extra threads.
         """
-        await self._turn.acquire()
+        await self._slots.acquire()
         executor = ThreadPoolExecutor(1, "sql-http") if self._for_tenants else None
         try:
             loop = asyncio.get_running_loop()
             running = loop.run_in_executor(executor, partial(work, *arguments))
         except BaseException:
-            self._turn.release()
+            self._slots.release()
             raise
         finally:
             if executor is not None:
                 executor.shutdown(wait=False)  # its thread ends with the work
-        running.add_done_callback(lambda _: self._turn.release())
+        running.add_done_callback(lambda _: self._slots.release())
         try:
             return await asyncio.shield(running)
         finally:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-ASKER: ContextVar[object | None] = ContextVar("asker", default=None)
+CURRENT_CLIENT: ContextVar[object | None] = ContextVar("asker", default=None)
 """The client connection whose request is being served, or None for the server's own work.
 
 Any object that lives as long as the connection can represent it. The HTTP server sets it before it
@@ -14,15 +14,15 @@ calls a handler, and tasks inherit it. Schedulers of scarce resources serve clie
 that one connection cannot take everything.
 """
 
-UNIDENTIFIED = "unidentified"
+UNIDENTIFIED_TENANT = "unidentified"
 """The tenant of a connection whose first SQL request has begun, but has no known user yet."""
 
 
-class Checks:
+class AuthCheckClient:
     """Stands in for a client during the reads that authorize its requests. It is never paused."""
 
 
-class Client:
+class ClientState:
     """The per-connection state for backpressure and tenancy. Use it only on the event loop.
 
     While ``reads_paused`` is set, the client's read requests wait, because responses that it does
@@ -30,52 +30,59 @@ class Client:
     connections under contention.
     """
 
-    __slots__ = ("__weakref__", "_held_back", "behind", "checks", "on_tenant", "tenant")
+    __slots__ = (
+        "__weakref__",
+        "_resume_callbacks",
+        "auth_check_client",
+        "on_tenant",
+        "reads_paused",
+        "tenant",
+    )
 
     def __init__(self) -> None:
         self.tenant: str | None = None
         self.on_tenant: Callable[[str], None] | None = None
-        self.behind = False
-        self.checks = Checks()
-        self._held_back: list[Callable[[], None]] = []
+        self.reads_paused = False
+        self.auth_check_client = AuthCheckClient()
+        self._resume_callbacks: list[Callable[[], None]] = []
 
     def set_tenant(self, tenant: str) -> None:
         """Assign the connection to a tenant for the rest of its life, unless it has one."""
-        if self.tenant in (None, UNIDENTIFIED) and tenant != self.tenant:
+        if self.tenant in (None, UNIDENTIFIED_TENANT) and tenant != self.tenant:
             self.tenant = tenant
             if self.on_tenant is not None:
                 self.on_tenant(tenant)
 
-    def when_caught_up(self, callback: Callable[[], None]) -> None:
+    def call_when_resumed(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once, when the client's backpressure ends or it disconnects."""
-        self._held_back.append(callback)
+        self._resume_callbacks.append(callback)
 
-    def caught_up(self) -> None:
+    def resume_reads(self) -> None:
         """End the backpressure on this client, and start the reads that were waiting."""
-        self.behind = False
-        held_back, self._held_back = self._held_back, []
-        for callback in held_back:
+        self.reads_paused = False
+        callbacks, self._resume_callbacks = self._resume_callbacks, []
+        for callback in callbacks:
             callback()
 
 
 @contextmanager
-def checking() -> Iterator[None]:
+def bypass_backpressure() -> Iterator[None]:
     """Exempt the reads inside the block from the current client's backpressure.
 
     Use it for authorization reads, which produce no response. The client's writes and lease
     renewals depend on them, and its leases would expire if they waited.
     """
-    asker = ASKER.get()
-    if not isinstance(asker, Client):
+    client = CURRENT_CLIENT.get()
+    if not isinstance(client, ClientState):
         yield
         return
-    before = ASKER.set(asker.checks)
+    token = CURRENT_CLIENT.set(client.auth_check_client)
     try:
         yield
     finally:
-        ASKER.reset(before)
+        CURRENT_CLIENT.reset(token)
 
 
-def is_behind(asker: object | None) -> bool:
+def is_backpressured(client: object | None) -> bool:
     """Return whether reads for ``client`` must wait until it has received its queued responses."""
-    return isinstance(asker, Client) and asker.behind
+    return isinstance(client, ClientState) and client.reads_paused

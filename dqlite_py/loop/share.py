@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from dqlite_py.loop.throttle import THROTTLE
+from dqlite_py.loop.throttle import TENANT_THROTTLE
 
 _COST_FACTOR: Final = 2  # the counted work causes at least as much follow-up work
 
@@ -23,7 +23,7 @@ class LoopShare:
 
     def __init__(self, budget_s: float) -> None:
         self.budget_s = budget_s
-        self.is_spent = False  # if so, new work must be deferred
+        self.is_exhausted = False  # if so, new work must be deferred
         self._spent_s = 0.0
         self._queues: dict[str, deque[Callable[[], float]]] = {}  # by tenant, in round-robin order
 
@@ -31,16 +31,16 @@ class LoopShare:
         """Charge the budget for work that ran immediately."""
         self._spent_s += cost_s
         if self._spent_s >= self.budget_s:
-            self._close()
+            self._start_deferring()
 
     def defer(self, tenant: str, work: Callable[[], float]) -> None:
         """Call ``work`` in a later iteration. It must return the seconds that it took."""
         self._queues.setdefault(tenant, deque()).append(work)
-        self._close()
+        self._start_deferring()
 
     async def admit(self, tenant: str, cost_s: float) -> None:
         """Wait until the budget allows the caller to do work that takes about ``cost_s``."""
-        if self.is_spent:
+        if self.is_exhausted:
             await self.next_iteration(tenant, cost_s)
         else:
             self.charge(cost_s)
@@ -51,12 +51,14 @@ class LoopShare:
         self.defer(tenant, partial(_resolve, admitted, cost_s))
         await admitted
 
-    def _close(self) -> None:
-        if not self.is_spent:
-            self.is_spent = True
+    def _start_deferring(self) -> None:
+        if not self.is_exhausted:
+            self.is_exhausted = True
             loop = asyncio.get_running_loop()
-            if THROTTLE.note_work() and self._spent_s > 0:
-                loop.call_later(THROTTLE.pause_s(self._spent_s * _COST_FACTOR), self._run_deferred)
+            if TENANT_THROTTLE.record_activity() and self._spent_s > 0:
+                loop.call_later(
+                    TENANT_THROTTLE.pause_s(self._spent_s * _COST_FACTOR), self._run_deferred
+                )
             else:
                 loop.call_soon(self._run_deferred)
 
@@ -72,9 +74,9 @@ class LoopShare:
                 cost_s = work()
                 self._spent_s += cost_s
         finally:  # an error in one work item must not strand the rest
-            self.is_spent = False
+            self.is_exhausted = False
             if queues or self._spent_s >= self.budget_s:
-                self._close()
+                self._start_deferring()
 
 
 def _resolve(admitted: asyncio.Future[None], cost_s: float) -> float:

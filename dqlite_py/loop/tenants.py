@@ -27,7 +27,7 @@ class Tenant(NamedTuple):
         return f"user {self.user}" if self.user else f"database {self.database}"
 
 
-TENANT: ContextVar[Tenant | None] = ContextVar("tenant", default=None)
+CURRENT_TENANT: ContextVar[Tenant | None] = ContextVar("tenant", default=None)
 """The tenant whose query or backup is being requested from the replica; None for all other work."""
 
 
@@ -38,11 +38,11 @@ def charged_to(tenant: Tenant) -> Iterator[None]:
     Keep the block narrow. A read of shared state inside it, such as that of users and roles, would
     queue behind the tenant's queries and delay every client that needs the result.
     """
-    token = TENANT.set(tenant)
+    token = CURRENT_TENANT.set(tenant)
     try:
         yield
     finally:
-        TENANT.reset(token)
+        CURRENT_TENANT.reset(token)
 
 
 class FairQuota:
@@ -64,7 +64,7 @@ class FairQuota:
         """The unused capacity. It is negative after an acquisition larger than what was left."""
         return self._free
 
-    def try_take(self, tenant: Tenant, amount: int = 1) -> bool:
+    def try_acquire(self, tenant: Tenant, amount: int = 1) -> bool:
         """Acquire ``amount`` if the tenant is below its share; return whether that succeeded."""
         held, free, user = self._held, self._free, tenant.user
         own = held.get(tenant, 0)
@@ -79,17 +79,17 @@ class FairQuota:
         self._free = free - amount
         return True
 
-    def take(self, tenant: Tenant, amount: int = 1) -> None:
+    def acquire_or_raise(self, tenant: Tenant, amount: int = 1) -> None:
         """Acquire ``amount``, or raise TooManyRequests if the tenant already has its share."""
-        if not self.try_take(tenant, amount):
+        if not self.try_acquire(tenant, amount):
             raise TooManyRequests
 
-    async def wait_and_take(self, tenant: Tenant, amount: int = 1) -> None:
+    async def acquire(self, tenant: Tenant, amount: int = 1) -> None:
         """Wait until the tenant is below its share, then acquire ``amount``.
 
         Tenants wait round-robin.
         """
-        if tenant not in self._waiters and self.try_take(tenant, amount):
+        if tenant not in self._waiters and self.try_acquire(tenant, amount):
             return
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.setdefault(tenant, deque()).append((amount, granted))
@@ -97,10 +97,10 @@ class FairQuota:
             await granted
         except asyncio.CancelledError:
             if not granted.cancelled():
-                self.give_back(tenant, amount)
+                self.release(tenant, amount)
             raise
 
-    def give_back(self, tenant: Tenant, amount: int = 1) -> None:
+    def release(self, tenant: Tenant, amount: int = 1) -> None:
         """Release an amount that the tenant has acquired, and serve waiting tenants."""
         held = self._held
         for account in (tenant, tenant.user) if tenant.user else (tenant,):
@@ -116,7 +116,7 @@ class FairQuota:
         queue = self._waiters[tenant]
         amount, granted = queue[0]
         if not granted.cancelled():
-            if not self.try_take(tenant, amount):
+            if not self.try_acquire(tenant, amount):
                 return False
             granted.set_result(None)
         queue.popleft()

@@ -16,17 +16,17 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
-SAMPLE_S: Final = 0.01
+SAMPLE_INTERVAL_S: Final = 0.01
 SAMPLES_PER_WINDOW: Final = 10
-LATE_S: Final = 0.004  # a timer that fires this much after its deadline is late
+LATE_THRESHOLD_S: Final = 0.004  # a timer that fires this much after its deadline is late
 # Per window; a single one is often the server's own work, such as a large range read.
-LATE_SAMPLES: Final = 2
+LATE_SAMPLES_THRESHOLD: Final = 2
 RECOVERY_FACTOR: Final = 1.15
 MAX_PAUSE_S: Final = 0.5
 ACTIVE_FOR_S: Final = 2.0  # after the last work of a tenant, or the last priority request
 
 
-class Throttle:
+class TenantThrottle:
     """Regulates the ``share`` of time in which tenants' work may run; 1 means no pauses."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Throttle:
         self._was_used = False
         self._wake: Callable[[], object] | None = None  # set while ``regulate`` is idle
 
-    def note_work(self) -> bool:
+    def record_activity(self) -> bool:
         """Record that a tenant is active, and return whether it has to pause. Thread-safe."""
         self._was_used = True
         if (wake := self._wake) is not None:
@@ -48,7 +48,7 @@ class Throttle:
 
     def adjust(self, late_samples: int, min_share: float) -> None:
         """Halve the share after a window with loop lag, and raise it slowly after one without."""
-        if late_samples >= LATE_SAMPLES:
+        if late_samples >= LATE_SAMPLES_THRESHOLD:
             self.share = max(self.share / 2, min_share)
         elif not late_samples:
             self.share = min(self.share * RECOVERY_FACTOR, 1.0)
@@ -85,7 +85,7 @@ class Throttle:
                 self.adjust(await _late_samples(), min_share)
             else:
                 self.share = 1.0
-                await asyncio.sleep(SAMPLE_S * SAMPLES_PER_WINDOW)
+                await asyncio.sleep(SAMPLE_INTERVAL_S * SAMPLES_PER_WINDOW)
 
 
 async def _late_samples() -> int:
@@ -93,12 +93,12 @@ async def _late_samples() -> int:
     late = 0
     for _ in range(SAMPLES_PER_WINDOW):
         began_s = monotonic()
-        await asyncio.sleep(SAMPLE_S)
-        late += monotonic() - began_s > SAMPLE_S + LATE_S
-        if late >= LATE_SAMPLES:
+        await asyncio.sleep(SAMPLE_INTERVAL_S)
+        late += monotonic() - began_s > SAMPLE_INTERVAL_S + LATE_THRESHOLD_S
+        if late >= LATE_SAMPLES_THRESHOLD:
             break
     return late
 
 
-THROTTLE: Final = Throttle()
+TENANT_THROTTLE: Final = TenantThrottle()
 """Global to the process, like the GIL. Only a standalone server regulates it."""

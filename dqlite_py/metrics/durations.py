@@ -6,9 +6,9 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 # Bucket upper bounds in seconds, as in etcd: powers of two, starting at one millisecond.
-SECONDS = tuple(0.001 * 2**power for power in range(14))
+LATENCY_BUCKETS_S = tuple(0.001 * 2**power for power in range(14))
 # For operations whose duration grows with the database: starting at 0.1 s, as in etcd.
-LONG_SECONDS = tuple(0.1 * 2**power for power in range(13))
+LONG_DURATION_BUCKETS_S = tuple(0.1 * 2**power for power in range(13))
 
 
 class Histogram:
@@ -16,7 +16,7 @@ class Histogram:
 
     __slots__ = ("bounds", "counts", "total")
 
-    def __init__(self, bounds: Sequence[float] = SECONDS) -> None:
+    def __init__(self, bounds: Sequence[float] = LATENCY_BUCKETS_S) -> None:
         self.bounds = tuple(bounds)
         # The last bucket is for values above every bound.
         self.counts = [0] * (len(self.bounds) + 1)

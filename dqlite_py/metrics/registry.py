@@ -10,37 +10,37 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.loop.aside import Aside
+from dqlite_py.loop.aside import BoundedExecutor
 from dqlite_py.metrics import text
-from dqlite_py.metrics.catalogue import SERIES, Series
+from dqlite_py.metrics.catalogue import METRIC_FAMILIES, MetricFamily
 from dqlite_py.metrics.durations import Histogram
 
 CONTENT_TYPE = "text/plain; version=1.0.0; charset=utf-8"
 
-Value = float | Histogram
-Values = Value | Mapping[tuple[str, ...], Value]
+MetricValue = float | Histogram
+MetricValues = MetricValue | Mapping[tuple[str, ...], MetricValue]
 """The current value of a metric, or a mapping from tuples of label values to values."""
 
 
-class Metrics:
+class MetricsRegistry:
     """Maps metric names to functions that return their values. Use it only on the event loop."""
 
     def __init__(self) -> None:
-        self._aside = Aside(1)
-        self._sources: dict[str, Callable[[], Values]] = {}
+        self._executor = BoundedExecutor(1)
+        self._sources: dict[str, Callable[[], MetricValues]] = {}
         # Returns the formatted lines of the gRPC metrics.
-        self.calls: Callable[[], Iterable[str]] = tuple
+        self.rpc_metric_lines: Callable[[], Iterable[str]] = tuple
 
-    def show(self, **sources: Callable[[], Values]) -> None:
+    def register(self, **sources: Callable[[], MetricValues]) -> None:
         """Bind metric names from ``METRIC_FAMILIES`` to functions that are called at every scrape.
 
         If a function raises DqliteError, its value is unknown and the metric is omitted from that
         scrape.
         """
-        assert sources.keys() <= SERIES.keys(), sources.keys() - SERIES.keys()
+        assert sources.keys() <= METRIC_FAMILIES.keys(), sources.keys() - METRIC_FAMILIES.keys()
         self._sources.update(sources)
 
-    def number(self, name: str) -> float | None:
+    def current_value(self, name: str) -> float | None:
         """Return a metric's value summed over all its labels, or None if it is currently unknown.
 
         For a histogram, append ``_sum`` or ``_count`` to the name.
@@ -48,49 +48,53 @@ class Metrics:
         family, _, part = name.rpartition("_")
         source = self._sources.get(name, self._sources.get(family))
         try:
-            found = None if source is None else source()
+            value_or_map = None if source is None else source()
         except DqliteError:
             return None
-        if found is None:
+        if value_or_map is None:
             return None
-        values = found.values() if isinstance(found, Mapping) else (found,)
-        return sum(_part(one, part) if isinstance(one, Histogram) else one for one in values)
+        values = value_or_map.values() if isinstance(value_or_map, Mapping) else (value_or_map,)
+        return sum(
+            _histogram_part(one, part) if isinstance(one, Histogram) else one for one in values
+        )
 
-    async def exposition(self) -> bytes:
+    async def render_exposition(self) -> bytes:
         """Return all metrics in the Prometheus text format, as the body of a scrape response."""
-        process = await self._aside.run(_of_process)
-        lines = [line for name in sorted(self._sources) for line in self._family(name)]
-        lines.extend(self.calls())
+        process = await self._executor.run(_process_metrics)
+        lines = [line for name in sorted(self._sources) for line in self._format_family(name)]
+        lines.extend(self.rpc_metric_lines())
         return "".join(lines).encode() + process
 
-    def _family(self, name: str) -> Iterator[str]:
-        series = SERIES[name]
+    def _format_family(self, name: str) -> Iterator[str]:
+        family_info = METRIC_FAMILIES[name]
         try:
             values = self._sources[name]()
         except DqliteError:
             return
-        yield text.head(name, series.kind, series.documentation)
+        yield text.format_family_header(name, family_info.kind, family_info.help_text)
         if isinstance(values, Mapping):
             for labels, value in values.items():
-                pairs = tuple(zip(series.labels, labels, strict=True))
-                yield from _lines(name, series, pairs, value)
+                pairs = tuple(zip(family_info.label_names, labels, strict=True))
+                yield from _format_value(name, family_info, pairs, value)
         else:
-            yield from _lines(name, series, (), values)
+            yield from _format_value(name, family_info, (), values)
 
 
-def _lines(name: str, series: Series, labels: text.Labels, value: Value) -> Iterator[str]:
+def _format_value(
+    name: str, family_info: MetricFamily, labels: text.Labels, value: MetricValue
+) -> Iterator[str]:
     if isinstance(value, Histogram):
-        assert series.kind == "histogram", name
-        yield from text.histogram(name, labels, value)
+        assert family_info.kind == "histogram", name
+        yield from text.format_histogram(name, labels, value)
     else:
-        yield text.sample(name, labels, value)
+        yield text.format_sample(name, labels, value)
 
 
-def _part(observed: Histogram, part: str) -> float:
+def _histogram_part(observed: Histogram, part: str) -> float:
     return {"sum": observed.total, "count": observed.count}[part]
 
 
-def _of_process() -> bytes:
+def _process_metrics() -> bytes:
     """Return the standard ``process_*`` metrics from the Prometheus client library.
 
     The library is imported on a worker thread at the first scrape, to keep startup fast.

@@ -13,13 +13,13 @@ from dqlite_py.raft.messages import Message
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Stream
 
-ROUND_TRIP_BOUNDS_S = tuple(0.0001 * 2**power for power in range(16))  # the same as etcd's
-ROUND_TRIPS_KEPT = 10
+RTT_BUCKETS_S = tuple(0.0001 * 2**power for power in range(16))  # the same as etcd's
+RTT_SAMPLE_COUNT = 10
 
-CallAnswer = bytes | asyncio.Future[bytes] | Coroutine[Any, Any, bytes]
+PeerCallResult = bytes | asyncio.Future[bytes] | Coroutine[Any, Any, bytes]
 """The result of ``on_call``. Unlike a coroutine, bytes and a Future need no task."""
 
-Visits = Callable[[Stream, bytes], Coroutine[Any, Any, None]]
+PeerProbeHandler = Callable[[Stream, bytes], Coroutine[Any, Any, None]]
 """Serves a probe from a server that is not a member yet, given its stream and its first frame.
 
 The other side is not authenticated. The handler must limit its own running time, and the stream is
@@ -28,21 +28,21 @@ closed when it returns.
 
 
 @dataclass(frozen=True, slots=True)
-class Versions:
+class VersionRange:
     """An inclusive range of versions of the peer protocol."""
 
     lowest: int
     highest: int
 
 
-SPOKEN = Versions(2, 7)
+SUPPORTED_VERSIONS = VersionRange(2, 7)
 """The versions of the peer protocol that this release supports. Version 2 added COMMIT frames."""
 
 
 class FeatureVersion:
     """The first version of the peer protocol that has each feature."""
 
-    INTRODUCTIONS: Final = 3  # both sides of a handshake send their ``PeerInfo``
+    PEER_INFO: Final = 3  # both sides of a handshake send their ``PeerInfo``
     TRANSACTION_PARTS: Final = 4  # other entries may lie between the parts of a transaction
     CHANGE_LOG: Final = 4  # as leader, the member records row changes for change feeds
     PAGE_DELTAS: Final = 5  # log entries may hold deltas instead of whole pages
@@ -65,50 +65,50 @@ class PeerIdentity:
 
     cluster_id: int
     member_id: int
-    product: str = ""  # of dqlite-py
+    product_version: str = ""  # of dqlite-py
     peer_urls: tuple[str, ...] = ()  # its advertised URLs, even if the member list differs
-    versions: Versions = SPOKEN
-    sqlite: str = ""
-    former_clusters: frozenset[int] = frozenset()
+    versions: VersionRange = SUPPORTED_VERSIONS
+    sqlite_version: str = ""
+    former_cluster_ids: frozenset[int] = frozenset()
     """The clusters from which a reset created this one. Their members get removal notices."""
 
 
 @dataclass(frozen=True, slots=True)
-class Introduction:
+class PeerInfo:
     """The details that an authenticated peer sent in its handshake. Version 2 sends none."""
 
-    version: int  # the highest that both sides support
-    product: str = ""
+    protocol_version: int  # the highest that both sides support
+    product_version: str = ""
     peer_urls: tuple[str, ...] = ()
-    sqlite: str = ""  # empty if the peer's release does not send it
+    sqlite_version: str = ""  # empty if the peer's release does not send it
 
 
 @dataclass(frozen=True, slots=True)
 class TransportLimits:
     """The size limits, timeouts and backoff of the peer transport."""
 
-    frame_bytes: int = 64 << 20
-    handshake_frame_bytes: int = 4 << 10
+    max_frame_bytes: int = 64 << 20
+    max_handshake_frame_bytes: int = 4 << 10
     handshake_timeout_s: float = 5.0
-    unauthenticated_connections: int = 64
-    inbound_members: int = 64
+    max_unauthenticated_connections: int = 64
+    max_inbound_members: int = 64
     connect_timeout_s: float = 5.0
     send_queue_bytes: int = 128 << 20  # per peer; must exceed max_frame_bytes
     send_queue_messages: int = 16_384  # per peer, waiting for the next write
-    calls_in_flight: int = 4_096  # per peer and direction
+    max_calls_in_flight: int = 4_096  # per peer and direction
     # Calls that may be large and that clients retry. They are rejected while more than
     # ``bulk_backlog_bytes`` are unsent to the peer, because heartbeats and etcd's writes would wait
     # behind them.
     bulk_methods: tuple[str, ...] = ("sql.execute", "sql.read")  # prefixes
     bulk_backlog_bytes: int = 4 << 20
-    call_timer_s: float = 0.05  # calls time out up to this much late
-    backoff_first_s: float = 0.02
-    backoff_longest_s: float = 0.5
+    call_timeout_resolution_s: float = 0.05  # calls time out up to this much late
+    initial_backoff_s: float = 0.02
+    max_backoff_s: float = 0.5
     ping_interval_s: float = 1.0
     idle_timeout_s: float = 5.0  # a connection without input for this long is closed
 
     def __post_init__(self) -> None:
-        assert self.send_queue_bytes > self.frame_bytes > self.handshake_frame_bytes
+        assert self.send_queue_bytes > self.max_frame_bytes > self.max_handshake_frame_bytes
         assert self.idle_timeout_s > 2 * self.ping_interval_s
 
 
@@ -121,17 +121,17 @@ class PeerCounters:
     send_failures: int = 0  # messages that were dropped
     receive_failures: int = 0  # inbound connections that ended with an error
     disconnects: int = 0  # established outbound connections that ended
-    round_trip_s: Histogram = field(default_factory=lambda: Histogram(ROUND_TRIP_BOUNDS_S))
-    last_round_trips_s: deque[float] = field(default_factory=lambda: deque(maxlen=ROUND_TRIPS_KEPT))
+    round_trip_s: Histogram = field(default_factory=lambda: Histogram(RTT_BUCKETS_S))
+    last_round_trips_s: deque[float] = field(default_factory=lambda: deque(maxlen=RTT_SAMPLE_COUNT))
 
     @property
-    def least_round_trip_s(self) -> float:
+    def min_round_trip_s(self) -> float:
         """The minimum of the last ten round-trip times; 0 until there are ten.
 
         The larger samples include waits for the CPU, for a retransmission, or behind queued data.
         """
         last = self.last_round_trips_s
-        return min(last) if len(last) == ROUND_TRIPS_KEPT else 0.0
+        return min(last) if len(last) == RTT_SAMPLE_COUNT else 0.0
 
 
 @dataclass(slots=True)
@@ -162,10 +162,10 @@ class PeerHandler(Protocol):
         TRANSFER_LEADER, where it names the transferee. Process-local message kinds never arrive.
         """
 
-    def on_pause(self) -> None:
+    def on_input_drained(self) -> None:
         """Called after all frames of one read have been delivered, to process them as a batch."""
 
-    def on_call(self, from_id: int, method: str, payload: bytes) -> CallAnswer:
+    def on_call(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         """Serve an RPC from a peer; this may be an ``async def``.
 
         A DqliteError is raised at the caller.
@@ -192,7 +192,7 @@ class PeerHandler(Protocol):
         The handshake then notifies it.
         """
 
-    def on_told_removed(self, member_id: int) -> None:
+    def on_removed_from_cluster(self, member_id: int) -> None:
         """Called when the peer ``member_id`` reports that this member has been removed."""
 
     def on_rejected(self, address: str, reason: str) -> None:

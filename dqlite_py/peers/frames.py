@@ -30,7 +30,7 @@ from dqlite_py.raft.messages import (
 )
 from dqlite_py.seams import Stream
 
-HEADER_BYTES = 4
+LENGTH_PREFIX_BYTES = 4
 """The size of the big-endian unsigned length that precedes each frame body."""
 
 
@@ -41,7 +41,7 @@ _message_kinds = {int(kind.value): kind for kind in MessageKind if kind not in L
 _entry_kinds = {int(kind.value): kind for kind in EntryKind}
 _length = struct.Struct(">I")
 _METHODS = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELETE", b"OPTIONS", b"PATCH", b"CONNECT")
-_REQUESTS = {method[:HEADER_BYTES] for method in (*_METHODS, b"PRI * HTTP/2.0")}
+_REQUESTS = {method[:LENGTH_PREFIX_BYTES] for method in (*_METHODS, b"PRI * HTTP/2.0")}
 _TLS_HELLO = b"\x16\x03"
 _FOR_MEMBERS = "this is the port for members: clients use the one of --listen-client-urls"
 _packer = msgpack.Packer(use_bin_type=True)
@@ -69,7 +69,7 @@ def encode_frame(content: list[Any]) -> bytes:
     return _length.pack(len(body)) + body
 
 
-def decode_body(body: bytes) -> list[Any]:
+def decode_frame_body(body: bytes) -> list[Any]:
     """Return the array in ``body``; raise FrameError unless it is one non-empty msgpack array."""
     try:
         content = msgpack.unpackb(body, raw=False, use_list=True)
@@ -80,56 +80,58 @@ def decode_body(body: bytes) -> list[Any]:
     return content
 
 
-class FrameCutter:
+class FrameSplitter:
     """Splits a byte stream into frame bodies as the bytes arrive."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
-        self._held = bytearray()  # an incomplete frame
-        self._wanted = HEADER_BYTES  # buffer size at which parsing can continue
+        self._buffer = bytearray()  # an incomplete frame
+        self._needed_bytes = LENGTH_PREFIX_BYTES  # buffer size at which parsing can continue
 
-    def cut(self, data: bytes, take: Callable[[bytes], None]) -> None:
+    def feed(self, data: bytes, on_frame: Callable[[bytes], None]) -> None:
         """Pass each body that ``data`` completes to ``on_frame``; FrameError if one is too long."""
-        if self._held:
-            self._held += data
-            if len(self._held) < self._wanted:
+        if self._buffer:
+            self._buffer += data
+            if len(self._buffer) < self._needed_bytes:
                 return
-            data, self._held = bytes(self._held), bytearray()
-        at, end, wanted = 0, len(data), HEADER_BYTES
+            data, self._buffer = bytes(self._buffer), bytearray()
+        at, end, wanted = 0, len(data), LENGTH_PREFIX_BYTES
         while end - at >= wanted:
             (length,) = _length.unpack_from(data, at)
             if length > self._limit_bytes:
                 raise _too_long(length, self._limit_bytes)
-            wanted = HEADER_BYTES + length
+            wanted = LENGTH_PREFIX_BYTES + length
             if end - at < wanted:
                 break
-            take(data[at + HEADER_BYTES : at + wanted])
+            on_frame(data[at + LENGTH_PREFIX_BYTES : at + wanted])
             at += wanted
-            wanted = HEADER_BYTES
-        self._wanted = wanted
+            wanted = LENGTH_PREFIX_BYTES
+        self._needed_bytes = wanted
         if at < end:
-            self._held += data[at:]
+            self._buffer += data[at:]
 
 
 def _too_long(length: int, limit_bytes: int) -> FrameError:
     """Return the error for an oversized frame, often caused by HTTP or TLS on the wrong port."""
-    begun = _length.pack(length)
-    if begun in _REQUESTS:
+    prefix = _length.pack(length)
+    if prefix in _REQUESTS:
         return FrameError(f"HTTP came, but {_FOR_MEMBERS}")
-    if begun.startswith(_TLS_HELLO):
+    if prefix.startswith(_TLS_HELLO):
         return FrameError(f"TLS came, but there is none here, and {_FOR_MEMBERS}")
-    if begun == b"HTTP":
+    if prefix == b"HTTP":
         return FrameError("the other side speaks HTTP: that is its port for clients, not members")
     return FrameError(f"a frame of {length} bytes exceeds the limit of {limit_bytes}")
 
 
-async def read_body(stream: Stream, limit_bytes: int, begun: bytes = b"") -> bytes:
+async def read_frame_body(stream: Stream, limit_bytes: int, prefix: bytes = b"") -> bytes:
     """Read the next frame and return its body. ``prefix`` is the part of its length already read.
 
     Raises FrameError, without reading the body, if it exceeds ``limit_bytes``. Raises
     ConnectionError if the stream ends.
     """
-    (length,) = _length.unpack(begun + await stream.read_exactly(HEADER_BYTES - len(begun)))
+    (length,) = _length.unpack(
+        prefix + await stream.read_exactly(LENGTH_PREFIX_BYTES - len(prefix))
+    )
     if length > limit_bytes:
         raise _too_long(length, limit_bytes)
     return await stream.read_exactly(length)
@@ -268,17 +270,17 @@ def _decode_ids(ids: object) -> tuple[int, ...]:
     return tuple(ids)
 
 
-class Outgoing:
+class SendBatcher:
     """Flushes the send queues of all connections of a transport together."""
 
     def __init__(self) -> None:
-        self.waiting: list[SendQueue] = []
+        self.pending_queues: list[SendQueue] = []
         self._scheduled = False
 
     def flush(self) -> None:
         """Write all queued frames now, instead of in the next event loop iteration."""
-        if self.waiting:
-            waiting, self.waiting = self.waiting, []
+        if self.pending_queues:
+            waiting, self.pending_queues = self.pending_queues, []
             for queue in waiting:
                 queue.flush()
 
@@ -286,9 +288,9 @@ class Outgoing:
         """Schedule a flush for the next event loop iteration."""
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._turn)
+            asyncio.get_running_loop().call_soon(self._scheduled_flush)
 
-    def _turn(self) -> None:
+    def _scheduled_flush(self) -> None:
         self._scheduled = False
         self.flush()
 
@@ -306,24 +308,24 @@ class SendQueue:
         limits: TransportLimits,
         counters: TransportCounters,
         peer: int,
-        outgoing: Outgoing,
+        batcher: SendBatcher,
     ) -> None:
         self._limits = limits
         self._counters = counters
         self._peer = counters.peers[peer]
-        self._outgoing = outgoing
+        self._batcher = batcher
         self._frames: list[bytes] = []
         self._stream: Stream | None = None
-        self._is_waiting = False  # listed in the batcher
+        self._is_pending = False  # listed in the batcher
         self._unsent_bytes = 0  # an upper bound, recomputed when it reaches a limit
 
     def attach(self, stream: Stream) -> None:
         """Send through ``stream`` from now on, starting with the frames already queued."""
         self._stream = stream
-        if self._frames and not self._is_waiting:
-            self._is_waiting = True
-            self._outgoing.waiting.append(self)
-            self._outgoing.flush_soon()
+        if self._frames and not self._is_pending:
+            self._is_pending = True
+            self._batcher.pending_queues.append(self)
+            self._batcher.flush_soon()
 
     def detach(self) -> int:
         """Drop the stream and the queued frames; return the number of dropped frames."""
@@ -333,7 +335,7 @@ class SendQueue:
         self._unsent_bytes = 0
         return dropped
 
-    def refuses_call(self, method: str) -> bool:
+    def should_reject_call(self, method: str) -> bool:
         """Return whether ``method`` is a bulk call and the backlog is too large for another."""
         limits = self._limits
         if self._unsent_bytes <= limits.bulk_backlog_bytes or self._stream is None:
@@ -357,16 +359,16 @@ class SendQueue:
         self._unsent_bytes = unsent_bytes
         frames.append(frame)
         if self._stream is not None:
-            if not self._is_waiting:
-                self._is_waiting = True
-                self._outgoing.waiting.append(self)
+            if not self._is_pending:
+                self._is_pending = True
+                self._batcher.pending_queues.append(self)
             if soon:
-                self._outgoing.flush_soon()
+                self._batcher.flush_soon()
         return True
 
     def flush(self) -> None:
         """Write all queued frames to the stream in a single write."""
-        self._is_waiting = False
+        self._is_pending = False
         frames = self._frames
         if self._stream is None or not frames:
             return

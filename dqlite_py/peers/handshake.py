@@ -28,27 +28,27 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from dqlite_py.errors import AuthenticationFailed, ClusterIdMismatch, DqliteError, to_wire
-from dqlite_py.peers.contract import FeatureVersion, Introduction, PeerIdentity
+from dqlite_py.peers.contract import FeatureVersion, PeerIdentity, PeerInfo
 from dqlite_py.peers.frames import (
-    HEADER_BYTES,
+    LENGTH_PREFIX_BYTES,
     FrameError,
-    decode_body,
     decode_error,
+    decode_frame_body,
     encode_frame,
-    read_body,
+    read_frame_body,
 )
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Random, Stream
 
-MAGIC = "dqlite-py peer"
-VISIT_MAGIC = "dqlite-py visit"  # starts the first frame of a non-member's probe
+HANDSHAKE_MAGIC = "dqlite-py peer"
+PEER_PROBE_MAGIC = "dqlite-py visit"  # starts the first frame of a non-member's probe
 NONCE_BYTES = 32
 INCARNATION_BYTES = 16
 
-REFUSAL_LINGER_S = 1.0
+REJECTION_LINGER_S = 1.0
 """How long the rejecting side waits for the other side to close the connection."""
 
-REFUSAL_READ_BYTES = 4096
+REJECTION_READ_BYTES = 4096
 """The most input that the rejecting side reads while it waits."""
 
 _URL_OVERHEAD_BYTES = 3  # in msgpack, for a string of up to 64 KiB
@@ -59,13 +59,13 @@ _ACCEPTOR_LABEL = b"dqlite-py peer handshake 1: acceptor proves\0"
 
 
 @dataclass(frozen=True, slots=True)
-class Epoch:
+class ConnectionEpoch:
     """Orders the connections that one process dials to one member. Processes are not ordered."""
 
     incarnation: bytes  # random, and different after each restart
     attempt: int
 
-    def older_than(self, other: Epoch) -> bool:
+    def is_older_than(self, other: ConnectionEpoch) -> bool:
         """Return whether the same process dialed this connection before ``other``."""
         return self.incarnation == other.incarnation and self.attempt < other.attempt
 
@@ -83,18 +83,18 @@ class Hello:
     from_id: int
     to_id: int
     nonce: bytes
-    epoch: Epoch
-    introduction: Introduction
-    dialled: str  # empty in version 2
-    keys: frozenset[bytes]  # of the secrets that it knows; empty from older releases
+    epoch: ConnectionEpoch
+    peer_info: PeerInfo
+    dialed_address: str  # empty in version 2
+    secret_ids: frozenset[bytes]  # of the secrets that it knows; empty from older releases
 
 
 @dataclass(frozen=True, slots=True)
-class Greeting:
+class HandshakeResult:
     """The acceptor's welcome as the dialer sees it, after both sides are authenticated."""
 
-    introduction: Introduction
-    says_removed: bool
+    peer_info: PeerInfo
+    is_dialer_removed: bool
 
 
 @dataclass(slots=True)
@@ -115,37 +115,43 @@ class Handshaker:
     frame_limit_bytes: int
     former_secret: bytes = b""
 
-    async def greet(self, stream: Stream, to_id: int, epoch: Epoch, address: str = "") -> Greeting:
+    async def initiate(
+        self, stream: Stream, to_id: int, epoch: ConnectionEpoch, address: str = ""
+    ) -> HandshakeResult:
         """Run the handshake as the dialer, and return the acceptor's welcome.
 
         ``address`` is the dialed address, which the acceptor may not know to be its own. Raises
         ConnectionError, and AuthenticationFailed or ClusterIdMismatch whichever side detects them.
         The caller must apply a timeout, and close the stream on failure.
         """
-        spoken = self.identity.versions
+        supported = self.identity.versions
         sent = self._hello_frame(to_id, epoch, address)
         stream.write(sent)
-        match _decode(await read_body(stream, self.frame_limit_bytes)):
+        match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
             case ["challenge", int(version), bytes(nonce), bytes(proof)]:
                 pass
             case other:
                 raise FrameError(f"an unexpected frame in the handshake: {str(other)[:80]}")
-        if not spoken.lowest <= version <= spoken.highest or len(nonce) != NONCE_BYTES:
+        if not supported.lowest <= version <= supported.highest or len(nonce) != NONCE_BYTES:
             raise FrameError("the other side chose no valid version or nonce")
         for secret in self._secrets():
             if hmac.compare_digest(proof, _proof(secret, _ACCEPTOR_LABEL, sent, version, nonce)):
                 break
         else:
-            raise await refused(stream, AuthenticationFailed(detail="the cluster secrets differ"))
+            raise await send_rejection(
+                stream, AuthenticationFailed(detail="the cluster secrets differ")
+            )
         stream.write(encode_frame(["proof", _proof(secret, _DIALER_LABEL, sent, version, nonce)]))
-        match _decode(await read_body(stream, self.frame_limit_bytes)):
+        match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
             case ["welcome", *more]:
-                words = _words(more)
-                return Greeting(_introduction(version, words), words.get("removed") is True)
+                extensions = _extensions(more)
+                return HandshakeResult(
+                    _peer_info(version, extensions), extensions.get("removed") is True
+                )
             case _:
                 raise FrameError("an unexpected frame at the end of the handshake")
 
-    async def admit(self, stream: Stream, body: bytes) -> Hello:
+    async def accept(self, stream: Stream, body: bytes) -> Hello:
         """Run the handshake as the acceptor, and return the authenticated hello.
 
         ``body`` is the hello frame as it was read. The result's ``peer_info`` has the negotiated
@@ -153,48 +159,50 @@ class Handshaker:
         must call ``send_welcome`` when it is ready for the dialer's frames.
         """
         # The proof covers the received bytes, because a newer hello may have fields unknown here.
-        received = len(body).to_bytes(HEADER_BYTES, "big") + body
+        received = len(body).to_bytes(LENGTH_PREFIX_BYTES, "big") + body
         hello = _parse_hello(_decode(body), self.identity.versions.highest)
-        if (objection := self._objection(hello)) is not None:
-            raise await refused(stream, objection)
-        version = hello.introduction.version
+        if (rejection := self._check_hello(hello)) is not None:
+            raise await send_rejection(stream, rejection)
+        version = hello.peer_info.protocol_version
         nonce = self.random.randbytes(NONCE_BYTES)
-        secret = self._shared_with(hello)
+        secret = self._shared_secret(hello)
         proof_here = _proof(secret, _ACCEPTOR_LABEL, received, version, nonce)
         stream.write(encode_frame(["challenge", version, nonce, proof_here]))
-        match _decode(await read_body(stream, self.frame_limit_bytes)):
+        match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
             case ["proof", bytes(proof)]:
                 expected = _proof(secret, _DIALER_LABEL, received, version, nonce)
             case _:
                 raise FrameError("an unexpected frame in the handshake")
         if not hmac.compare_digest(proof, expected):
-            raise await refused(stream, AuthenticationFailed(detail="the cluster secrets differ"))
+            raise await send_rejection(
+                stream, AuthenticationFailed(detail="the cluster secrets differ")
+            )
         return hello
 
-    def welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
+    def send_welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
         """Finish the handshake as the acceptor. ``is_removed`` adds a removal notice."""
         frame: list[Any] = ["welcome"]
-        if hello.introduction.version >= FeatureVersion.INTRODUCTIONS:
-            frame.append(self._own_words() | {"removed": is_removed})
+        if hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO:
+            frame.append(self._own_extensions() | {"removed": is_removed})
         stream.write(encode_frame(frame))
 
-    def is_left_behind(self, hello: Hello) -> bool:
+    def is_from_former_cluster(self, hello: Hello) -> bool:
         """Return whether the dialer was left out when a reset created this cluster from its own.
 
         Always False for a dialer whose protocol version cannot receive a removal notice.
         """
-        can_be_told = hello.introduction.version >= FeatureVersion.INTRODUCTIONS
-        return can_be_told and hello.cluster_id in self.identity.former_clusters
+        supports_notice = hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO
+        return supports_notice and hello.cluster_id in self.identity.former_cluster_ids
 
-    async def dismiss(self, stream: Stream, hello: Hello) -> None:
+    async def send_removal_notice(self, stream: Stream, hello: Hello) -> None:
         """Notify the dialer that it is no longer a member, and wait for it to disconnect."""
-        self.welcome(stream, hello, is_removed=True)
-        await _until_hung_up(stream)
+        self.send_welcome(stream, hello, is_removed=True)
+        await _wait_for_close(stream)
 
-    def _hello_frame(self, to_id: int, epoch: Epoch, address: str) -> bytes:
+    def _hello_frame(self, to_id: int, epoch: ConnectionEpoch, address: str) -> bytes:
         own = self.identity
         fields: list[Any] = [
-            MAGIC,
+            HANDSHAKE_MAGIC,
             own.versions.lowest,
             own.versions.highest,
             own.cluster_id,
@@ -204,30 +212,30 @@ class Handshaker:
             epoch.incarnation,
             epoch.attempt,
         ]
-        if own.versions.highest >= FeatureVersion.INTRODUCTIONS:
+        if own.versions.highest >= FeatureVersion.PEER_INFO:
             keys = [_key_id(secret) for secret in self._secrets()]
-            fields.append(self._own_words() | {"dialled": address, "keys": keys})
+            fields.append(self._own_extensions() | {"dialled": address, "keys": keys})
         return encode_frame(fields)
 
-    def _own_words(self) -> dict[str, Any]:
-        urls, room_bytes = [], self.frame_limit_bytes // 2  # half is left for the other fields
+    def _own_extensions(self) -> dict[str, Any]:
+        urls, available_bytes = [], self.frame_limit_bytes // 2  # half is left for the other fields
         for url in self.identity.peer_urls:
-            room_bytes -= len(url.encode()) + _URL_OVERHEAD_BYTES
-            if room_bytes >= 0:
+            available_bytes -= len(url.encode()) + _URL_OVERHEAD_BYTES
+            if available_bytes >= 0:
                 urls.append(url)
         own = self.identity
-        return {"product": own.product, "sqlite": own.sqlite, "peer_urls": urls}
+        return {"product": own.product_version, "sqlite": own.sqlite_version, "peer_urls": urls}
 
-    def _objection(self, hello: Hello) -> DqliteError | None:
+    def _check_hello(self, hello: Hello) -> DqliteError | None:
         """Return an error for a wrong cluster id, member id or version in a hello, or None."""
-        if hello.cluster_id != self.identity.cluster_id and not self.is_left_behind(hello):
+        if hello.cluster_id != self.identity.cluster_id and not self.is_from_former_cluster(hello):
             return ClusterIdMismatch()
         if hello.to_id != self.identity.member_id or hello.from_id == self.identity.member_id:
             detail = f"this is member {self.identity.member_id:x}, not {hello.to_id:x}"
             return AuthenticationFailed(detail=detail)
-        spoken = self.identity.versions
-        if hello.highest_version < spoken.lowest or hello.lowest_version > spoken.highest:
-            detail = f"protocol versions {spoken.lowest} to {spoken.highest} are spoken here"
+        supported = self.identity.versions
+        if hello.highest_version < supported.lowest or hello.lowest_version > supported.highest:
+            detail = f"protocol versions {supported.lowest} to {supported.highest} are spoken here"
             return AuthenticationFailed(detail=detail)
         return None
 
@@ -235,14 +243,14 @@ class Handshaker:
         """Return the secrets that authenticate a member, newest first."""
         return [self.secret, self.former_secret] if self.former_secret else [self.secret]
 
-    def _shared_with(self, hello: Hello) -> bytes:
+    def _shared_secret(self, hello: Hello) -> bytes:
         """Return the newest secret that the dialer claims to know too.
 
         A dialer of an older release lists none, and is assumed to have the former secret.
         """
-        if not hello.keys:
+        if not hello.secret_ids:
             return self.former_secret or self.secret
-        shared = (one for one in self._secrets() if _key_id(one) in hello.keys)
+        shared = (one for one in self._secrets() if _key_id(one) in hello.secret_ids)
         return next(shared, self.secret)
 
 
@@ -260,28 +268,28 @@ def _key_id(secret: bytes) -> bytes:
     return hmac.digest(secret, _KEY_LABEL, "sha256")[:KEY_ID_BYTES]
 
 
-def is_visit(body: bytes) -> bool:
+def is_peer_probe(body: bytes) -> bool:
     """Return whether the first frame of a connection is a non-member's probe instead of a hello."""
-    return bool(decode_body(body)[0] == VISIT_MAGIC)
+    return bool(decode_frame_body(body)[0] == PEER_PROBE_MAGIC)
 
 
-async def refused(stream: Stream, error: DqliteError) -> DqliteError:
+async def send_rejection(stream: Stream, error: DqliteError) -> DqliteError:
     """Send ``error`` to the other side as the reason for rejecting it, and return it to be raised.
 
     Waits briefly for the other side to disconnect, because closing first may lose the reason.
     """
     stream.write(encode_frame(["rejected", to_wire(error)]))
-    await _until_hung_up(stream)
+    await _wait_for_close(stream)
     return error
 
 
-async def _until_hung_up(stream: Stream) -> None:
+async def _wait_for_close(stream: Stream) -> None:
     with suppress(TimeoutError, ConnectionError):
-        async with asyncio.timeout(REFUSAL_LINGER_S):
-            await stream.read_exactly(REFUSAL_READ_BYTES)
+        async with asyncio.timeout(REJECTION_LINGER_S):
+            await stream.read_exactly(REJECTION_READ_BYTES)
 
 
-def why(error: OSError | DqliteError) -> str:
+def describe_peer_error(error: OSError | DqliteError) -> str:
     """Return a short description of why a connection between two members failed."""
     match error:
         case TimeoutError():
@@ -297,32 +305,32 @@ def why(error: OSError | DqliteError) -> str:
 
 
 def _decode(body: bytes) -> list[Any]:
-    content = decode_body(body)
+    content = decode_frame_body(body)
     if content[0] == "rejected":
         raise decode_error(content[1] if len(content) > 1 else None)
     return content
 
 
-def _words(more: list[Any]) -> dict[Any, Any]:
+def _extensions(more: list[Any]) -> dict[Any, Any]:
     """Return the extension map that follows a frame's known fields, or an empty one."""
     return more[0] if more and isinstance(more[0], dict) else {}
 
 
-def _introduction(version: int, words: dict[Any, Any]) -> Introduction:
-    match words if version >= FeatureVersion.INTRODUCTIONS else {}:
+def _peer_info(version: int, extensions: dict[Any, Any]) -> PeerInfo:
+    match extensions if version >= FeatureVersion.PEER_INFO else {}:
         case {"product": str(product), "peer_urls": list(urls)}:
-            dialled = tuple(url for url in urls if _is_dialled(url))
-            return Introduction(version, product, dialled, str(words.get("sqlite", "")))
+            dialled = tuple(url for url in urls if _is_dialable(url))
+            return PeerInfo(version, product, dialled, str(extensions.get("sqlite", "")))
         case _:
-            return Introduction(version)
+            return PeerInfo(version)
 
 
-def _key_ids(said: Any) -> frozenset[bytes]:
-    found = said if isinstance(said, list) else []
-    return frozenset(one for one in found if isinstance(one, bytes))
+def _key_ids(value: Any) -> frozenset[bytes]:
+    items = value if isinstance(value, list) else []
+    return frozenset(one for one in items if isinstance(one, bytes))
 
 
-def _is_dialled(url: object) -> bool:
+def _is_dialable(url: object) -> bool:
     """Return whether ``url`` is a well-formed URL with a host."""
     try:
         return isinstance(url, str) and bool(urlsplit(url).netloc)
@@ -343,10 +351,14 @@ def _parse_hello(content: list[Any], highest_here: int) -> Hello:
             bytes(incarnation),
             int(attempt),
             *more,
-        ] if magic == MAGIC and len(nonce) == NONCE_BYTES and len(incarnation) == INCARNATION_BYTES:
-            epoch = Epoch(incarnation, attempt)
-            words = _words(more)
-            introduction = _introduction(min(highest, highest_here), words)
+        ] if (
+            magic == HANDSHAKE_MAGIC
+            and len(nonce) == NONCE_BYTES
+            and len(incarnation) == INCARNATION_BYTES
+        ):
+            epoch = ConnectionEpoch(incarnation, attempt)
+            extensions = _extensions(more)
+            peer_info = _peer_info(min(highest, highest_here), extensions)
             return Hello(
                 lowest,
                 highest,
@@ -355,9 +367,9 @@ def _parse_hello(content: list[Any], highest_here: int) -> Hello:
                 to_id,
                 nonce,
                 epoch,
-                introduction,
-                str(words.get("dialled", "")),
-                _key_ids(words.get("keys")),
+                peer_info,
+                str(extensions.get("dialled", "")),
+                _key_ids(extensions.get("keys")),
             )
         case _:
             raise FrameError("the other side does not speak the peer protocol")

@@ -13,39 +13,46 @@ from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFaile
 from dqlite_py.peers.contract import (
     CANCEL_METHOD,
     FeatureVersion,
-    Introduction,
     PeerHandler,
+    PeerInfo,
+    PeerProbeHandler,
     TransportCounters,
     TransportLimits,
-    Visits,
 )
 from dqlite_py.peers.frames import (
-    HEADER_BYTES,
-    FrameCutter,
+    LENGTH_PREFIX_BYTES,
     FrameError,
     FrameKind,
-    Outgoing,
+    FrameSplitter,
+    SendBatcher,
     SendQueue,
-    decode_body,
+    decode_frame_body,
     decode_message,
     encode_failure,
     encode_frame,
     encode_message,
-    read_body,
+    read_frame_body,
 )
-from dqlite_py.peers.handshake import Epoch, Handshaker, Hello, is_visit, refused, why
+from dqlite_py.peers.handshake import (
+    ConnectionEpoch,
+    Handshaker,
+    Hello,
+    describe_peer_error,
+    is_peer_probe,
+    send_rejection,
+)
 from dqlite_py.raft.messages import Message, MessageKind
-from dqlite_py.seams import Clock, Stream, until_next
+from dqlite_py.seams import Clock, Stream, delay_to_next_multiple
 
 _PONG_FRAME = encode_frame([FrameKind.PONG.value])
 # A reply to call id 0, which every version ignores. It shows the dialer that the link works while
 # its ping is stuck behind other data.
-_SIGN_OF_LIFE = encode_frame([FrameKind.REPLY.value, 0, b""])
+_KEEPALIVE_FRAME = encode_frame([FrameKind.REPLY.value, 0, b""])
 _REPLY_OVERHEAD_BYTES = 32
-_ROUNDS_UNTIL_A_SIGN = 2  # normally each round has one ping and one pong
-REPLACED_MAX = 8  # remembered per member
+_ROUNDS_UNTIL_KEEPALIVE = 2  # normally each round has one ping and one pong
+MAX_REPLACED_INCARNATIONS = 8  # remembered per member
 
-Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+SpawnTask = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 """Starts a task that the transport's task group owns."""
 
 
@@ -55,22 +62,22 @@ class InboundConnection:
     def __init__(
         self,
         member_id: int,
-        epoch: Epoch,
+        epoch: ConnectionEpoch,
         stream: Stream,
         *,
-        dialled: str,
+        dialed_address: str,
         version: int,
         clock: Clock,
         own_id: int,
         limits: TransportLimits,
         counters: TransportCounters,
         handler: PeerHandler,
-        spawn: Spawn,
-        outgoing: Outgoing,
+        spawn: SpawnTask,
+        batcher: SendBatcher,
     ) -> None:
         self.member_id = member_id
         self.epoch = epoch
-        self.dialled = dialled
+        self.dialed_address = dialed_address
         self._version = version
         self._clock = clock
         self._stream = stream
@@ -79,17 +86,17 @@ class InboundConnection:
         self._counters = counters
         self._handler = handler
         self._spawn = spawn
-        self._own = counters.peers[member_id]
-        self._queue = SendQueue(limits, counters, member_id, outgoing)
+        self._peer_counters = counters.peers[member_id]
+        self._queue = SendQueue(limits, counters, member_id, batcher)
         self._queue.attach(stream)
-        self._frames = FrameCutter(limits.frame_bytes)
+        self._frames = FrameSplitter(limits.max_frame_bytes)
         self._calls = 0
         self._bulk_tasks: dict[int, asyncio.Task[None]] = {}  # by call id, while they run
         self._silent_rounds = 0
-        self._rounds_unanswered = 0
+        self._rounds_since_send = 0
         self._live = True
 
-    def replace(self) -> None:
+    def close(self) -> None:
         """Close the connection, and ignore frames that have arrived but were not processed yet."""
         self._live = False
         self._queue.detach()
@@ -98,32 +105,32 @@ class InboundConnection:
     def send(self, message: Message) -> bool:
         """Queue a Raft message for the dialer; return False if it has to be dropped."""
         frame = encode_message(message)
-        return len(frame) <= self._limits.frame_bytes and self._queue.put(frame)
+        return len(frame) <= self._limits.max_frame_bytes and self._queue.put(frame)
 
     async def serve(self) -> None:
         """Process incoming frames until the connection ends or a newer one replaces it."""
-        self._watch_for_silence()
+        self._check_idle()
         try:
-            await self._stream.receive(self._take)
+            await self._stream.receive(self._on_data)
         except FrameError:
             self._counters.frames_malformed += 1
             raise
         finally:
-            self._watcher.cancel()
-            self.replace()
+            self._idle_timer.cancel()
+            self.close()
 
-    def _take(self, data: bytes) -> None:
+    def _on_data(self, data: bytes) -> None:
         self._silent_rounds = 0  # any bytes count, because one frame can take long on a slow link
         try:
-            self._frames.cut(data, self._handle)
+            self._frames.feed(data, self._handle)
         finally:
-            self._handler.on_pause()
+            self._handler.on_input_drained()
 
     def _handle(self, body: bytes) -> None:
-        self._own.bytes_received += HEADER_BYTES + len(body)
+        self._peer_counters.bytes_received += LENGTH_PREFIX_BYTES + len(body)
         if not self._live:
             return  # the frame arrived before this connection was closed
-        match decode_body(body):
+        match decode_frame_body(body):
             case [FrameKind.MESSAGE, *_] as content:
                 self._deliver(decode_message(content))
             case [FrameKind.CALL, int(call_id), str(method), bytes(payload)]:
@@ -154,38 +161,40 @@ class InboundConnection:
             if (task := self._bulk_tasks.get(int.from_bytes(payload, "big"))) is not None:
                 asyncio.get_running_loop().call_soon(task.cancel)  # by then it has started
             return
-        if self._calls >= self._limits.calls_in_flight or self._queue.refuses_call(method):
+        if self._calls >= self._limits.max_calls_in_flight or self._queue.should_reject_call(
+            method
+        ):
             self._put(encode_failure(call_id, TooManyRequests()))
             return
         self._counters.calls_served += 1
         try:
-            answer = self._handler.on_call(self.member_id, method, payload)
+            result = self._handler.on_call(self.member_id, method, payload)
         except Exception as error:  # sent to the caller
             self._fail(call_id, error)
             return
-        if isinstance(answer, bytes):
-            self._reply(call_id, answer)
+        if isinstance(result, bytes):
+            self._reply(call_id, result)
             return
         self._calls += 1
-        if isinstance(answer, asyncio.Future):
-            answer.add_done_callback(partial(self._settled, call_id))
+        if isinstance(result, asyncio.Future):
+            result.add_done_callback(partial(self._on_call_done, call_id))
         else:
-            task = self._spawn(self._finish(call_id, answer))
+            task = self._spawn(self._finish(call_id, result))
             if method.startswith(self._limits.bulk_methods):
                 self._bulk_tasks[call_id] = task
 
-    def _settled(self, call_id: int, answer: asyncio.Future[bytes]) -> None:
+    def _on_call_done(self, call_id: int, result: asyncio.Future[bytes]) -> None:
         self._calls -= 1
-        if answer.cancelled():
+        if result.cancelled():
             self._fail(call_id, PeerFailed(detail="the call was cancelled"))
-        elif (error := answer.exception()) is not None:
+        elif (error := result.exception()) is not None:
             self._fail(call_id, error)
         else:
-            self._reply(call_id, answer.result())
+            self._reply(call_id, result.result())
 
-    async def _finish(self, call_id: int, answer: Coroutine[Any, Any, bytes]) -> None:
+    async def _finish(self, call_id: int, result: Coroutine[Any, Any, bytes]) -> None:
         try:
-            payload = await answer
+            payload = await result
         except Exception as error:  # sent to the caller
             self._fail(call_id, error)
         else:
@@ -195,7 +204,7 @@ class InboundConnection:
             self._bulk_tasks.pop(call_id, None)
 
     def _reply(self, call_id: int, payload: bytes) -> None:
-        if len(payload) + _REPLY_OVERHEAD_BYTES > self._limits.frame_bytes:
+        if len(payload) + _REPLY_OVERHEAD_BYTES > self._limits.max_frame_bytes:
             self._fail(call_id, PeerFailed(detail="the answer exceeds the frame limit"))
             return
         self._put(encode_frame([2, call_id, payload]))  # FrameKind.REPLY
@@ -210,25 +219,25 @@ class InboundConnection:
     def _put(self, frame: bytes) -> None:
         # Disconnect a dialer that does not read its responses. Its calls then fail with
         # ConnectionLost instead of waiting for responses that were dropped.
-        self._rounds_unanswered = 0
+        self._rounds_since_send = 0
         if self._live and not self._queue.put(frame):
-            self.replace()
+            self.close()
 
-    def _watch_for_silence(self) -> None:
+    def _check_idle(self) -> None:
         limits = self._limits
         if self._silent_rounds > math.ceil(limits.idle_timeout_s / limits.ping_interval_s):
-            self.replace()
+            self.close()
             return
-        if self._rounds_unanswered >= _ROUNDS_UNTIL_A_SIGN and not self._silent_rounds:
-            self._put(_SIGN_OF_LIFE)  # its ping is queued behind the data that is arriving
+        if self._rounds_since_send >= _ROUNDS_UNTIL_KEEPALIVE and not self._silent_rounds:
+            self._put(_KEEPALIVE_FRAME)  # its ping is queued behind the data that is arriving
         self._silent_rounds += 1
-        self._rounds_unanswered += 1
+        self._rounds_since_send += 1
         loop = asyncio.get_running_loop()
-        wait_s = until_next(loop.time(), limits.ping_interval_s)
-        self._watcher = loop.call_later(wait_s, self._watch_for_silence)
+        wait_s = delay_to_next_multiple(loop.time(), limits.ping_interval_s)
+        self._idle_timer = loop.call_later(wait_s, self._check_idle)
 
 
-class Reception:
+class InboundRegistry:
     """Authenticates inbound peer connections, and keeps the newest one of each member."""
 
     def __init__(
@@ -237,56 +246,56 @@ class Reception:
         limits: TransportLimits,
         counters: TransportCounters,
         handler: PeerHandler,
-        outgoing: Outgoing,
+        batcher: SendBatcher,
         *,
         clock: Clock,
-        admitted: Callable[[int, Introduction], None],
+        admitted: Callable[[int, PeerInfo], None],
     ) -> None:
         self._clock = clock
-        self.visits: Visits | None = None
+        self.probe_handler: PeerProbeHandler | None = None
         self._handshaker = handshaker
         self._limits = limits
         self._counters = counters
         self._handler = handler
-        self._outgoing = outgoing
-        self._admitted = admitted
+        self._batcher = batcher
+        self._on_admitted = admitted
         self._unauthenticated = 0
         self._live: dict[int, InboundConnection] = {}
         # For each member, the incarnations whose connection was replaced, and whether each has been
         # reported as a duplicate.
         self._replaced: defaultdict[int, dict[bytes, bool]] = defaultdict(dict)
 
-    def live(self) -> frozenset[int]:
+    def connected_members(self) -> frozenset[int]:
         """Return the ids of the members that have an inbound connection."""
         return frozenset(self._live)
 
-    def dialled(self) -> frozenset[str]:
+    def dialed_addresses(self) -> frozenset[str]:
         """Return the addresses at which connected members dialed this one; "" if unreported."""
-        return frozenset(connection.dialled for connection in self._live.values())
+        return frozenset(connection.dialed_address for connection in self._live.values())
 
     def send(self, message: Message) -> bool:
         """Send a message over its recipient's inbound connection; return whether that worked."""
         connection = self._live.get(message.to)
         return connection is not None and connection.send(message)
 
-    def drop(self, member_id: int) -> None:
+    def disconnect(self, member_id: int) -> None:
         """Close a member's inbound connection, if any."""
         if (connection := self._live.pop(member_id, None)) is not None:
-            connection.replace()
+            connection.close()
 
-    async def serve(self, stream: Stream, spawn: Spawn) -> None:
+    async def serve(self, stream: Stream, spawn: SpawnTask) -> None:
         """Authenticate one inbound stream and serve it until it ends."""
         try:
             hello = await self._admit(stream)
-            if hello is not None and self._handshaker.is_left_behind(hello):
-                await self._handshaker.dismiss(stream, hello)
+            if hello is not None and self._handshaker.is_from_former_cluster(hello):
+                await self._handshaker.send_removal_notice(stream, hello)
             elif hello is not None:
                 await self._serve_member(hello, stream, spawn)
         finally:
             stream.close()
 
     async def _admit(self, stream: Stream) -> Hello | None:
-        if self._unauthenticated >= self._limits.unauthenticated_connections:
+        if self._unauthenticated >= self._limits.max_unauthenticated_connections:
             self._counters.connections_refused += 1
             return None
         self._unauthenticated += 1
@@ -294,17 +303,17 @@ class Reception:
             async with asyncio.timeout(self._limits.handshake_timeout_s):
                 if not (begun := await self._first_byte(stream)):
                     return None
-                body = await read_body(stream, self._limits.handshake_frame_bytes, begun)
-                visits = self.visits if is_visit(body) else None
-                hello = None if visits else await self._handshaker.admit(stream, body)
-                if hello is not None and (objection := self._objection(hello)) is not None:
-                    raise await refused(stream, objection)
-            if visits:
-                await visits(stream, body)
+                body = await read_frame_body(stream, self._limits.max_handshake_frame_bytes, begun)
+                probe_handler = self.probe_handler if is_peer_probe(body) else None
+                hello = None if probe_handler else await self._handshaker.accept(stream, body)
+                if hello is not None and (rejection := self._check_hello(hello)) is not None:
+                    raise await send_rejection(stream, rejection)
+            if probe_handler:
+                await probe_handler(stream, body)
         except TimeoutError:
             self._rejected(stream, "the handshake took too long")
         except (OSError, DqliteError) as error:
-            self._rejected(stream, why(error))
+            self._rejected(stream, describe_peer_error(error))
         else:
             return hello
         finally:
@@ -319,39 +328,39 @@ class Reception:
             self._counters.connections_silent += 1
             return b""
 
-    def _objection(self, hello: Hello) -> DqliteError | None:
+    def _check_hello(self, hello: Hello) -> DqliteError | None:
         """Return the error for an outdated connection or one over the limit, or None."""
         live = self._live.get(hello.from_id)
-        if live is None and len(self._live) >= self._limits.inbound_members:
+        if live is None and len(self._live) >= self._limits.max_inbound_members:
             return AuthenticationFailed(detail="too many members are connected")
-        if live is not None and hello.epoch.older_than(live.epoch):
+        if live is not None and hello.epoch.is_older_than(live.epoch):
             return AuthenticationFailed(detail="a newer connection exists")
         return None
 
-    async def _serve_member(self, hello: Hello, stream: Stream, spawn: Spawn) -> None:
+    async def _serve_member(self, hello: Hello, stream: Stream, spawn: SpawnTask) -> None:
         member_id = hello.from_id
         if member_id in self._live:
             self._counters.connections_replaced += 1
-            self._tell_twins(hello, stream)
-            self.drop(member_id)
+            self._report_duplicate_member(hello, stream)
+            self.disconnect(member_id)
         connection = InboundConnection(
             member_id,
             hello.epoch,
             stream,
-            dialled=hello.dialled,
-            version=hello.introduction.version,
+            dialed_address=hello.dialed_address,
+            version=hello.peer_info.protocol_version,
             clock=self._clock,
             own_id=hello.to_id,
             limits=self._limits,
             counters=self._counters,
             handler=self._handler,
             spawn=spawn,
-            outgoing=self._outgoing,
+            batcher=self._batcher,
         )
         self._live[member_id] = connection
         is_removed = self._handler.is_removed(member_id)
-        self._handshaker.welcome(stream, hello, is_removed=is_removed)
-        self._admitted(member_id, hello.introduction)
+        self._handshaker.send_welcome(stream, hello, is_removed=is_removed)
+        self._on_admitted(member_id, hello.peer_info)
         try:
             await connection.serve()
         except FrameError as error:
@@ -364,7 +373,7 @@ class Reception:
             if self._live.get(member_id) is connection:
                 del self._live[member_id]
 
-    def _tell_twins(self, hello: Hello, stream: Stream) -> None:
+    def _report_duplicate_member(self, hello: Hello, stream: Stream) -> None:
         """Report once that two processes run as one member, on copies of its data directory.
 
         A process whose connection was replaced by another's never reconnects, unless both are
@@ -383,7 +392,7 @@ class Reception:
                 "directory: stop one of them",
             )
         replaced.setdefault(older, False)
-        while len(replaced) > REPLACED_MAX:
+        while len(replaced) > MAX_REPLACED_INCARNATIONS:
             del replaced[next(iter(replaced))]
 
     def _rejected(self, stream: Stream, reason: str) -> None:

@@ -19,35 +19,35 @@ from dqlite_py.errors import (
 from dqlite_py.peers.contract import (
     CANCEL_METHOD,
     FeatureVersion,
-    Introduction,
     PeerHandler,
+    PeerInfo,
     TransportCounters,
     TransportLimits,
 )
 from dqlite_py.peers.frames import (
-    HEADER_BYTES,
-    FrameCutter,
+    LENGTH_PREFIX_BYTES,
     FrameError,
     FrameKind,
-    Outgoing,
+    FrameSplitter,
+    SendBatcher,
     SendQueue,
-    decode_body,
     decode_error,
+    decode_frame_body,
     decode_message,
     encode_frame,
     encode_message,
 )
-from dqlite_py.peers.handshake import Epoch, Handshaker, why
-from dqlite_py.peers.wall_clock import WallClock
+from dqlite_py.peers.handshake import ConnectionEpoch, Handshaker, describe_peer_error
+from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.raft.messages import Message
-from dqlite_py.seams import Clock, Network, Random, Stream, TlsFailed, until_next
+from dqlite_py.seams import Clock, Network, Random, Stream, TlsFailed, delay_to_next_multiple
 
 _CALL_OVERHEAD_BYTES = 64  # array, kind, call id and lengths around method and payload
-_REASONS_MAX = 16  # per peer, until it is connected again
+_MAX_REPORTED_REASONS = 16  # per peer, until it is connected again
 _PING_FRAME = encode_frame([FrameKind.PING.value])
 
 
-def address_of(url: str) -> str:
+def peer_url_to_address(url: str) -> str:
     """Return the ``Network`` address for a peer URL. A bare ``host:port`` is returned unchanged.
 
     The scheme ``https`` is kept, so that the address cannot be dialed without TLS by mistake.
@@ -91,7 +91,7 @@ class CallTable:
     def __len__(self) -> int:
         return len(self._calls)
 
-    def open(self, timeout_s: float) -> PendingCall:
+    def register(self, timeout_s: float) -> PendingCall:
         """Register a new call; raise TooManyRequests if too many are pending."""
         if len(self._calls) >= self._limit:
             raise TooManyRequests
@@ -103,11 +103,11 @@ class CallTable:
             self._timer = loop.call_later(self._timer_s, self._expire)
         return call
 
-    def forget(self, call: PendingCall) -> None:
+    def discard(self, call: PendingCall) -> None:
         """Remove a call whose caller has stopped waiting. Does nothing if the call is complete."""
         self._calls.pop(call.call_id, None)
 
-    def answer(self, call_id: int, payload: bytes) -> None:
+    def resolve(self, call_id: int, payload: bytes) -> None:
         """Complete a call with its response. The response to an abandoned call is ignored."""
         call = self._calls.pop(call_id, None)
         if call is not None and not call.future.done():
@@ -119,7 +119,7 @@ class CallTable:
         if call is not None and not call.future.done():
             call.future.set_exception(error)
 
-    def connection_gone(self) -> None:
+    def fail_all(self) -> None:
         """Fail all calls: with ConnectionLost if they were sent, otherwise with PeerUnreachable."""
         calls = list(self._calls.values())
         self._calls.clear()
@@ -169,14 +169,14 @@ class OutboundPeer:
         limits: TransportLimits,
         counters: TransportCounters,
         handler: PeerHandler,
-        outgoing: Outgoing,
-        met: Callable[[int, Introduction], None],
+        batcher: SendBatcher,
+        on_handshake: Callable[[int, PeerInfo], None],
     ) -> None:
         self.member_id = member_id
-        self.wall_clock = WallClock()
+        self.wall_clock = PeerClockEstimate()
         self._version = 0  # of the peer protocol, on the last connection
-        self._listed = tuple(addresses)
-        self._others: tuple[str, ...] = ()
+        self._listed_addresses = tuple(addresses)
+        self._fallback_addresses: tuple[str, ...] = ()
         self._network = network
         self._handshaker = handshaker
         self._incarnation = incarnation
@@ -185,23 +185,23 @@ class OutboundPeer:
         self._limits = limits
         self._counters = counters
         self._handler = handler
-        self._met = met
-        self._calls = CallTable(clock, limits.calls_in_flight, limits.call_timer_s)
-        self._own = counters.peers[member_id]
-        self._queue = SendQueue(limits, counters, member_id, outgoing)
+        self._on_handshake = on_handshake
+        self._calls = CallTable(clock, limits.max_calls_in_flight, limits.call_timeout_resolution_s)
+        self._peer_counters = counters.peers[member_id]
+        self._queue = SendQueue(limits, counters, member_id, batcher)
         self._held_calls: list[tuple[PendingCall, bytes]] = []
         self._held_call_bytes = 0
         self._attempt = 0
-        self._turn = 0
+        self._next_address_index = 0
         self._address = ""
         self._accepted_at: set[str] = set()  # addresses that accepted the latest attempt
         self._dialing = False
         self._stream: Stream | None = None
         self._silent_pings = 0
         self._pinged_s: deque[float] = deque()  # send times of the pings without a pong
-        self._told_reasons: set[str] = set()  # since the last connection
-        self._telling_unreachable = False
-        self._hurry = asyncio.Event()
+        self._reported_reasons: set[str] = set()  # since the last connection
+        self._is_unreachable_scheduled = False
+        self._skip_backoff = asyncio.Event()
 
     # --- methods for the transport ----------------------------------------------------------------
     @property
@@ -210,54 +210,54 @@ class OutboundPeer:
         return self._stream is not None
 
     @property
-    def listens(self) -> bool:
+    def is_listening(self) -> bool:
         """Whether a process listens at one of the peer's addresses, even if handshakes fail."""
         return not self._accepted_at.isdisjoint(self._addresses)
 
     @property
     def _addresses(self) -> list[str]:
-        return list(dict.fromkeys([*self._listed, *self._others]))
+        return list(dict.fromkeys([*self._listed_addresses, *self._fallback_addresses]))
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
         """Replace the peer's listed addresses; reconnect if the current one is removed."""
-        if self._listed == tuple(addresses):
+        if self._listed_addresses == tuple(addresses):
             return
-        self._listed = tuple(addresses)
-        self._turn = 0
-        if self._stream is not None and self._address not in self._listed:
+        self._listed_addresses = tuple(addresses)
+        self._next_address_index = 0
+        if self._stream is not None and self._address not in self._listed_addresses:
             self._stream.close()
-        self.hurry()
+        self.skip_backoff()
 
-    def also_at(self, addresses: Iterable[str]) -> None:
+    def set_fallback_addresses(self, addresses: Iterable[str]) -> None:
         """Replace the addresses to try after the listed ones. An established connection is kept."""
-        self._others = tuple(addresses)
+        self._fallback_addresses = tuple(addresses)
 
-    def hurry(self) -> None:
+    def skip_backoff(self) -> None:
         """Redial now instead of waiting for the backoff, because the peer is probably up."""
-        self._hurry.set()
+        self._skip_backoff.set()
 
     def send(self, message: Message, *, soon: bool) -> None:
         """Queue a Raft message, or drop it and schedule ``on_unreachable``. Never blocks."""
         if self._stream is not None or self._dialing:
             frame = encode_message(message)
-            if len(frame) > self._limits.frame_bytes:
+            if len(frame) > self._limits.max_frame_bytes:
                 self._handler.on_error(RequestTooLarge())
             elif self._queue.put(frame, soon=soon):
                 self._counters.messages_sent += 1
                 return
         self._counters.messages_dropped += 1
-        self._own.send_failures += 1
-        self._tell_unreachable()
+        self._peer_counters.send_failures += 1
+        self._schedule_unreachable()
 
-    def open_call(self, method: str, payload: bytes, timeout_s: float) -> PendingCall:
+    def start_call(self, method: str, payload: bytes, timeout_s: float) -> PendingCall:
         """Send an RPC, or hold it until the connection is up; see ``PeerTransport.call``."""
         if self._stream is None and not self._dialing:
             raise PeerUnreachable
-        if len(payload) + len(method) * 4 + _CALL_OVERHEAD_BYTES > self._limits.frame_bytes:
+        if len(payload) + len(method) * 4 + _CALL_OVERHEAD_BYTES > self._limits.max_frame_bytes:
             raise RequestTooLarge
-        if self._queue.refuses_call(method):
+        if self._queue.should_reject_call(method):
             raise TooManyRequests
-        call = self._calls.open(timeout_s)
+        call = self._calls.register(timeout_s)
         frame = encode_frame([1, call.call_id, method, payload])  # FrameKind.CALL
         if self._stream is not None:
             accepted = call.sent = self._queue.put(frame)
@@ -267,16 +267,16 @@ class OutboundPeer:
                 self._held_calls.append((call, frame))
                 self._held_call_bytes += len(frame)
         if not accepted:
-            self._calls.forget(call)
+            self._calls.discard(call)
             raise TooManyRequests
         self._counters.calls_sent += 1
         return call
 
-    def forget(self, call: PendingCall) -> None:
+    def discard_call(self, call: PendingCall) -> None:
         """Remove a call whose caller has stopped waiting."""
-        self._calls.forget(call)
+        self._calls.discard(call)
 
-    def cancel(self, call: PendingCall, method: str) -> None:
+    def cancel_call(self, call: PendingCall, method: str) -> None:
         """Ask the peer to stop a bulk call, which could otherwise run for minutes. Best effort."""
         if call.sent and self._stream is not None and method.startswith(self._limits.bulk_methods):
             call_id = call.call_id.to_bytes(8, "big")
@@ -284,16 +284,16 @@ class OutboundPeer:
 
     async def run(self) -> None:
         """Connect, and reconnect with backoff, until cancelled; then fail the pending calls."""
-        backoff_s = self._limits.backoff_first_s
+        backoff_s = self._limits.initial_backoff_s
         try:
             while True:
                 dialled_s = self._clock.now_s()
                 await self._connect_once()
                 # Only a connection that lasted resets the backoff.
-                if self._clock.now_s() - dialled_s > self._limits.backoff_longest_s:
-                    backoff_s = self._limits.backoff_first_s
+                if self._clock.now_s() - dialled_s > self._limits.max_backoff_s:
+                    backoff_s = self._limits.initial_backoff_s
                 await self._pause(backoff_s)
-                backoff_s = min(backoff_s * 2, self._limits.backoff_longest_s)
+                backoff_s = min(backoff_s * 2, self._limits.max_backoff_s)
         finally:
             self._drop_everything()
 
@@ -301,41 +301,41 @@ class OutboundPeer:
     async def _connect_once(self) -> None:
         """Dial the peer, and serve the connection until it ends."""
         self._dialing = True
-        self._hurry.clear()
+        self._skip_backoff.clear()
         reason = "stopped"
         stream: Stream | None = None
         try:
             stream = await self._dial()
-            self._stand(stream)
+            self._on_connected(stream)
             await self._receive(stream)
         except (OSError, DqliteError) as error:
-            reason = why(error)
+            reason = describe_peer_error(error)
             if self._address.rpartition("/")[2] not in reason:
                 reason = f"{self._address}: {reason}"
         finally:
             if stream is not None:
                 stream.close()
             self._drop_everything()
-        self._tell_disconnected(reason)
+        self._report_disconnected(reason)
 
     async def _dial(self) -> Stream:
         self._attempt += 1
         if not self._addresses:
             raise ConnectionError("no peer URL is known")
-        self._address = self._addresses[self._turn % len(self._addresses)]
-        self._turn += 1
+        self._address = self._addresses[self._next_address_index % len(self._addresses)]
+        self._next_address_index += 1
         stream = await self._open_stream()
         try:
             async with asyncio.timeout(self._limits.handshake_timeout_s):
-                epoch = Epoch(self._incarnation, self._attempt)
-                greeting = await self._handshaker.greet(
+                epoch = ConnectionEpoch(self._incarnation, self._attempt)
+                result = await self._handshaker.initiate(
                     stream, self.member_id, epoch, self._address
                 )
-            if greeting.says_removed:
-                self._handler.on_told_removed(self.member_id)
+            if result.is_dialer_removed:
+                self._handler.on_removed_from_cluster(self.member_id)
                 raise ConnectionError("it says that this member has been removed")
-            self._met(self.member_id, greeting.introduction)
-            self._version = greeting.introduction.version
+            self._on_handshake(self.member_id, result.peer_info)
+            self._version = result.peer_info.protocol_version
         except BaseException:
             stream.close()
             raise
@@ -355,14 +355,14 @@ class OutboundPeer:
         self._accepted_at.add(self._address)
         return stream
 
-    def _stand(self, stream: Stream) -> None:
+    def _on_connected(self, stream: Stream) -> None:
         """Start using a newly authenticated connection, and send what was queued for it."""
         self._dialing = False
         self._stream = stream
-        self._turn -= 1  # try the same address first next time
+        self._next_address_index -= 1  # try the same address first next time
         self._silent_pings = 0
         self._pinged_s.clear()
-        self._told_reasons.clear()
+        self._reported_reasons.clear()
         self._queue.attach(stream)
         if self._version >= FeatureVersion.WALL_CLOCKS:
             self._send_ping()  # the first write after an election needs the peer's clock
@@ -376,28 +376,28 @@ class OutboundPeer:
 
     async def _receive(self, stream: Stream) -> None:
         """Process incoming frames until the connection ends, which raises."""
-        frames = FrameCutter(self._limits.frame_bytes)
+        frames = FrameSplitter(self._limits.max_frame_bytes)
 
         def take(data: bytes) -> None:
             # Any bytes count, because one frame can take long on a slow link.
             self._silent_pings = 0
             try:
-                frames.cut(data, self._handle)
+                frames.feed(data, self._handle)
             finally:
-                self._handler.on_pause()
+                self._handler.on_input_drained()
 
         self._ping_later()
         try:
             await stream.receive(take)
         finally:
-            self._own.disconnects += 1
-            self._pinger.cancel()
+            self._peer_counters.disconnects += 1
+            self._ping_timer.cancel()
 
     def _handle(self, body: bytes) -> None:
-        self._own.bytes_received += HEADER_BYTES + len(body)
-        match decode_body(body):
+        self._peer_counters.bytes_received += LENGTH_PREFIX_BYTES + len(body)
+        match decode_frame_body(body):
             case [FrameKind.REPLY, int(call_id), bytes(payload)]:
-                self._calls.answer(call_id, payload)
+                self._calls.resolve(call_id, payload)
             case [FrameKind.FAILURE, int(call_id), error]:
                 self._calls.fail(call_id, decode_error(error))
             case [FrameKind.PONG]:
@@ -417,8 +417,8 @@ class OutboundPeer:
             if wall_s is not None:
                 self.wall_clock.observe(wall_s, sent_s, now_s)
             round_trip_s = now_s - sent_s
-            self._own.round_trip_s.observe(round_trip_s)
-            self._own.last_round_trips_s.append(round_trip_s)
+            self._peer_counters.round_trip_s.observe(round_trip_s)
+            self._peer_counters.last_round_trips_s.append(round_trip_s)
 
     def _deliver(self, message: Message) -> None:
         """Deliver a Raft message from the acceptor, whose member list lacks this member."""
@@ -452,8 +452,8 @@ class OutboundPeer:
             self._pinged_s.append(self._clock.now_s())
 
     def _ping_later(self) -> None:
-        wait_s = until_next(self._clock.now_s(), self._limits.ping_interval_s)
-        self._pinger = asyncio.get_running_loop().call_later(wait_s, self._ping)
+        wait_s = delay_to_next_multiple(self._clock.now_s(), self._limits.ping_interval_s)
+        self._ping_timer = asyncio.get_running_loop().call_later(wait_s, self._ping)
 
     # --- between connections ------------------------------------------------------------------
     def _drop_everything(self) -> None:
@@ -461,34 +461,37 @@ class OutboundPeer:
         self._dialing = False
         dropped = self._queue.detach()
         self._counters.messages_dropped += dropped
-        self._own.send_failures += dropped
+        self._peer_counters.send_failures += dropped
         self._held_calls = []
         self._held_call_bytes = 0
-        self._calls.connection_gone()
+        self._calls.fail_all()
 
     async def _pause(self, backoff_s: float) -> None:
         wait_s = backoff_s * (0.5 + self._random.random() / 2)
         try:
             async with asyncio.timeout(wait_s):
-                await self._hurry.wait()
+                await self._skip_backoff.wait()
         except TimeoutError:
             return
 
-    def _tell_disconnected(self, reason: str) -> None:
-        self._tell_unreachable()
-        if reason not in self._told_reasons and len(self._told_reasons) < _REASONS_MAX:
-            self._told_reasons.add(reason)  # each address may fail for a different reason
+    def _report_disconnected(self, reason: str) -> None:
+        self._schedule_unreachable()
+        if (
+            reason not in self._reported_reasons
+            and len(self._reported_reasons) < _MAX_REPORTED_REASONS
+        ):
+            self._reported_reasons.add(reason)  # each address may fail for a different reason
             self._handler.on_disconnected(self.member_id, reason)
 
-    def _tell_unreachable(self) -> None:
+    def _schedule_unreachable(self) -> None:
         """Schedule one ``on_unreachable`` per burst.
 
         It is deferred because Raft may be on the stack.
         """
-        if not self._telling_unreachable:
-            self._telling_unreachable = True
-            asyncio.get_running_loop().call_soon(self._unreachable)
+        if not self._is_unreachable_scheduled:
+            self._is_unreachable_scheduled = True
+            asyncio.get_running_loop().call_soon(self._report_unreachable)
 
-    def _unreachable(self) -> None:
-        self._telling_unreachable = False
+    def _report_unreachable(self) -> None:
+        self._is_unreachable_scheduled = False
         self._handler.on_unreachable(self.member_id)

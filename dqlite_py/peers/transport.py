@@ -8,22 +8,22 @@ from typing import Any
 
 from dqlite_py.errors import PeerUnreachable, RequestTimeout
 from dqlite_py.peers.contract import (
-    Introduction,
     PeerHandler,
     PeerIdentity,
+    PeerInfo,
+    PeerProbeHandler,
     TransportCounters,
     TransportLimits,
-    Visits,
 )
-from dqlite_py.peers.frames import Outgoing
+from dqlite_py.peers.frames import SendBatcher
 from dqlite_py.peers.handshake import INCARNATION_BYTES, Handshaker
-from dqlite_py.peers.inbound import Reception
-from dqlite_py.peers.outbound import OutboundPeer, address_of
-from dqlite_py.peers.wall_clock import WallClock
+from dqlite_py.peers.inbound import InboundRegistry
+from dqlite_py.peers.outbound import OutboundPeer, peer_url_to_address
+from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.raft.messages import Message
 from dqlite_py.seams import Clock, Network, Random, Stream
 
-SHORTEST_SECRET_BYTES = 16
+MIN_SECRET_BYTES = 16
 
 
 class PeerTransport:
@@ -55,31 +55,31 @@ class PeerTransport:
         *,
         listen_addresses: Sequence[str] = (),
     ) -> None:
-        assert len(secret) >= SHORTEST_SECRET_BYTES, "the cluster secret is too short"
+        assert len(secret) >= MIN_SECRET_BYTES, "the cluster secret is too short"
         self._network = network
         self._identity = identity
         self._clock = clock
         self._random = random
         self._limits = limits
         self._handler = handler
-        self._listen_addresses = [address_of(address) for address in listen_addresses]
+        self._listen_addresses = [peer_url_to_address(address) for address in listen_addresses]
         self._incarnation = random.randbytes(INCARNATION_BYTES)
-        self._handshaker = Handshaker(identity, secret, random, limits.handshake_frame_bytes)
+        self._handshaker = Handshaker(identity, secret, random, limits.max_handshake_frame_bytes)
         self._counters = TransportCounters()
-        self._outgoing = Outgoing()
-        self.flush = self._outgoing.flush
+        self._batcher = SendBatcher()
+        self.flush = self._batcher.flush
         """Write what ``send`` has queued now, instead of in the next event loop iteration."""
-        self._reception = Reception(
+        self._inbound = InboundRegistry(
             self._handshaker,
             limits,
             self._counters,
             handler,
-            self._outgoing,
+            self._batcher,
             clock=clock,
-            admitted=self._admitted,
+            admitted=self._on_admitted,
         )
         self._peers: dict[int, OutboundPeer] = {}
-        self._introductions: dict[int, Introduction] = {}
+        self._peer_infos: dict[int, PeerInfo] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
 
@@ -119,83 +119,83 @@ class PeerTransport:
         those given here.
         """
         wanted = {
-            member_id: [address_of(url) for url in urls]
+            member_id: [peer_url_to_address(url) for url in urls]
             for member_id, urls in peers.items()
             if member_id != self._identity.member_id
         }
         for member_id in [known for known in self._peers if known not in wanted]:
             del self._peers[member_id]
-            self._reception.drop(member_id)
+            self._inbound.disconnect(member_id)
             if (task := self._tasks.pop(member_id, None)) is not None:
                 task.cancel()
-        known = wanted.keys() | self._reception.live()
-        self._introductions = {
-            member_id: one for member_id, one in self._introductions.items() if member_id in known
+        known = wanted.keys() | self._inbound.connected_members()
+        self._peer_infos = {
+            member_id: one for member_id, one in self._peer_infos.items() if member_id in known
         }
         for member_id, addresses in wanted.items():
             if (peer := self._peers.get(member_id)) is not None:
                 peer.set_addresses(addresses)
                 continue
             self._peers[member_id] = peer = self._make_peer(member_id, addresses)
-            if (introduction := self._introductions.get(member_id)) is not None:
-                peer.also_at(map(address_of, introduction.peer_urls))
+            if (peer_info := self._peer_infos.get(member_id)) is not None:
+                peer.set_fallback_addresses(map(peer_url_to_address, peer_info.peer_urls))
             if self._group is not None:
                 self._start(peer)
 
-    def also_dial(self, member_id: int, urls: Sequence[str]) -> None:
+    def set_fallback_urls(self, member_id: int, urls: Sequence[str]) -> None:
         """Also try ``urls`` for a disconnected peer, until its next handshake."""
         peer = self._peers.get(member_id)
         if peer is not None and not peer.connected:
-            said = self._introductions.get(member_id)
-            own = () if said is None else said.peer_urls
-            peer.also_at(map(address_of, (*own, *urls)))
+            peer_info = self._peer_infos.get(member_id)
+            own = () if peer_info is None else peer_info.peer_urls
+            peer.set_fallback_addresses(map(peer_url_to_address, (*own, *urls)))
 
-    def accept_too(self, former_secret: bytes) -> None:
+    def accept_former_secret(self, former_secret: bytes) -> None:
         """Accept the previous cluster secret in addition to the current one.
 
         Call this before ``run``.
         """
         self._handshaker.former_secret = former_secret
 
-    def serve_visits(self, visits: Visits) -> None:
+    def set_probe_handler(self, probe_handler: PeerProbeHandler) -> None:
         """Set the handler for probes from servers that are not members.
 
         Without one they are rejected.
         """
-        self._reception.visits = visits
+        self._inbound.probe_handler = probe_handler
 
-    def connected(self) -> frozenset[int]:
+    def connected_peers(self) -> frozenset[int]:
         """Return the ids of the peers to which the outbound connection is established."""
         return frozenset(member_id for member_id, peer in self._peers.items() if peer.connected)
 
-    def listening(self) -> frozenset[int]:
+    def listening_peers(self) -> frozenset[int]:
         """Return the ids of the peers whose port accepts connections, even if handshakes fail."""
-        return frozenset(member_id for member_id, peer in self._peers.items() if peer.listens)
+        return frozenset(member_id for member_id, peer in self._peers.items() if peer.is_listening)
 
-    def peers(self) -> frozenset[int]:
+    def peer_ids(self) -> frozenset[int]:
         """Return the ids of all peers, connected or not."""
         return frozenset(self._peers)
 
-    def introductions(self) -> dict[int, Introduction]:
+    def peer_infos(self) -> dict[int, PeerInfo]:
         """Return each member's ``PeerInfo`` from its last handshake, even if it is offline now."""
-        return dict(self._introductions)
+        return dict(self._peer_infos)
 
-    def wall_clock(self, member_id: int) -> WallClock | None:
+    def wall_clock(self, member_id: int) -> PeerClockEstimate | None:
         """Return the estimate of a peer's wall clock; None if the member is not a peer."""
         peer = self._peers.get(member_id)
         return None if peer is None else peer.wall_clock
 
     def inbound_members(self) -> frozenset[int]:
         """Return the ids of the members that have an inbound connection."""
-        return self._reception.live()
+        return self._inbound.connected_members()
 
-    def reached_at(self) -> frozenset[str]:
+    def dialed_addresses(self) -> frozenset[str]:
         """Return the addresses at which the currently connected members dialed this one.
 
         An empty string stands for a member whose version does not report it. Such a member dials
         only the addresses in the member list.
         """
-        return self._reception.dialled()
+        return self._inbound.dialed_addresses()
 
     def send(self, message: Message, *, soon: bool = True) -> None:
         """Queue a Raft message.
@@ -213,7 +213,7 @@ class PeerTransport:
         peer = self._peers.get(message.to)
         if peer is not None:
             peer.send(message, soon=soon)
-        elif self._reception.send(message):
+        elif self._inbound.send(message):
             self._counters.messages_sent += 1
         else:
             self._counters.messages_dropped += 1
@@ -229,14 +229,14 @@ class PeerTransport:
         peer = self._peers.get(to)
         if peer is None:
             raise PeerUnreachable
-        pending = peer.open_call(method, payload, timeout_s)
+        pending = peer.start_call(method, payload, timeout_s)
         try:
             return await pending.future
         except (asyncio.CancelledError, RequestTimeout):
-            peer.cancel(pending, method)
+            peer.cancel_call(pending, method)
             raise
         finally:
-            peer.forget(pending)
+            peer.discard_call(pending)
 
     def _make_peer(self, member_id: int, addresses: Sequence[str]) -> OutboundPeer:
         return OutboundPeer(
@@ -250,8 +250,8 @@ class PeerTransport:
             limits=self._limits,
             counters=self._counters,
             handler=self._handler,
-            outgoing=self._outgoing,
-            met=self._met,
+            batcher=self._batcher,
+            on_handshake=self._on_handshake,
         )
 
     def _start(self, peer: OutboundPeer) -> None:
@@ -265,14 +265,14 @@ class PeerTransport:
         if self._group is None:
             stream.close()  # not started yet, or stopped: the dialer retries
         else:
-            self._spawn(self._reception.serve(stream, self._spawn))
+            self._spawn(self._inbound.serve(stream, self._spawn))
 
-    def _met(self, member_id: int, introduction: Introduction) -> None:
-        self._introductions[member_id] = introduction
+    def _on_handshake(self, member_id: int, peer_info: PeerInfo) -> None:
+        self._peer_infos[member_id] = peer_info
         if (peer := self._peers.get(member_id)) is not None:
-            peer.also_at(map(address_of, introduction.peer_urls))
+            peer.set_fallback_addresses(map(peer_url_to_address, peer_info.peer_urls))
 
-    def _admitted(self, member_id: int, introduction: Introduction) -> None:
-        self._met(member_id, introduction)
+    def _on_admitted(self, member_id: int, peer_info: PeerInfo) -> None:
+        self._on_handshake(member_id, peer_info)
         if (peer := self._peers.get(member_id)) is not None:
-            peer.hurry()
+            peer.skip_backoff()

@@ -8,18 +8,18 @@ from typing import Final
 _DRIFT: Final = 1e-3  # the largest rate difference that is assumed between two clocks
 
 
-class WallClock:
+class PeerClockEstimate:
     """Lower and upper bounds on a peer's wall clock minus the local monotonic clock, in seconds.
 
     The local wall clock is not involved, so a jump of it does not change the estimate.
     """
 
-    __slots__ = ("highest_s", "lowest_s", "measured_s")
+    __slots__ = ("max_offset_s", "measured_at_s", "min_offset_s")
 
     def __init__(self) -> None:
-        self.lowest_s = -math.inf
-        self.highest_s = math.inf
-        self.measured_s = -math.inf  # monotonic time at which the ping of the last pong was sent
+        self.min_offset_s = -math.inf
+        self.max_offset_s = math.inf
+        self.measured_at_s = -math.inf  # monotonic time at which the ping of the last pong was sent
 
     def observe(self, wall_s: float, sent_s: float, received_s: float) -> None:
         """Record that the peer read ``wall_s`` between two local monotonic times.
@@ -29,8 +29,11 @@ class WallClock:
         was set.
         """
         lowest_s, highest_s = wall_s - received_s, wall_s - sent_s
-        drift_s = (received_s - self.measured_s) * _DRIFT
-        narrowed = max(lowest_s, self.lowest_s - drift_s), min(highest_s, self.highest_s + drift_s)
+        drift_s = (received_s - self.measured_at_s) * _DRIFT
+        narrowed = (
+            max(lowest_s, self.min_offset_s - drift_s),
+            min(highest_s, self.max_offset_s + drift_s),
+        )
         is_consistent = narrowed[0] <= narrowed[1]
-        self.lowest_s, self.highest_s = narrowed if is_consistent else (lowest_s, highest_s)
-        self.measured_s = sent_s
+        self.min_offset_s, self.max_offset_s = narrowed if is_consistent else (lowest_s, highest_s)
+        self.measured_at_s = sent_s

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from typing import Final
 
-from dqlite_py.raft.errors import InvalidConfChange, InvariantBroken
+from dqlite_py.raft.errors import InvalidConfChange, RaftInvariantBroken
 from dqlite_py.raft.messages import ConfState, Entry, EntryKind
 from dqlite_py.raft.progress import Progress
 from dqlite_py.records import dataclass
@@ -87,7 +87,7 @@ class JointConfig:
         return str(self.incoming)
 
     @staticmethod
-    def of(incoming: Iterable[int], outgoing: Iterable[int] = ()) -> JointConfig:
+    def from_ids(incoming: Iterable[int], outgoing: Iterable[int] = ()) -> JointConfig:
         """Return the configuration with the given incoming and outgoing voter IDs."""
         return JointConfig(MajorityConfig(frozenset(incoming)), MajorityConfig(frozenset(outgoing)))
 
@@ -114,10 +114,10 @@ class JointConfig:
 
     def vote_result(self, votes: Mapping[int, bool]) -> VoteResult:
         """Return the state of an election: won if both majorities agree, lost if either rejects."""
-        one, two = self.incoming.vote_result(votes), self.outgoing.vote_result(votes)
-        if one is two:
-            return one
-        return VoteResult.LOST if VoteResult.LOST in (one, two) else VoteResult.PENDING
+        incoming, outgoing = self.incoming.vote_result(votes), self.outgoing.vote_result(votes)
+        if incoming is outgoing:
+            return incoming
+        return VoteResult.LOST if VoteResult.LOST in (incoming, outgoing) else VoteResult.PENDING
 
 
 # --- proposed changes -----------------------------------------------------------------------------
@@ -290,14 +290,14 @@ class Configuration:
     def from_conf_state(state: ConfState) -> Configuration:
         """Return the configuration that a stored or received ``ConfState`` describes."""
         return Configuration(
-            JointConfig.of(state.voters, state.voters_outgoing),
+            JointConfig.from_ids(state.voters, state.voters_outgoing),
             frozenset(state.learners),
             frozenset(state.learners_next),
             state.auto_leave,
         )
 
 
-class Draft:
+class ConfigurationDraft:
     """A mutable copy of a configuration and its progress, to which changes are applied."""
 
     def __init__(
@@ -372,19 +372,19 @@ class Draft:
     def finish(self, *, auto_leave: bool) -> tuple[Configuration, ProgressMap]:
         """Return the configuration and progress. Raises RaftInvariantBroken if they conflict."""
         configuration = Configuration(
-            JointConfig.of(self.incoming, self.outgoing),
+            JointConfig.from_ids(self.incoming, self.outgoing),
             frozenset(self.learners),
             frozenset(self.learners_next),
             auto_leave,
         )
         if configuration.members != self.progress.keys():  # pragma: no cover - defensive
-            raise InvariantBroken(f"progress does not cover {configuration}")
+            raise RaftInvariantBroken(f"progress does not cover {configuration}")
         if self.learners & configuration.voters.ids or not self.learners_next <= self.outgoing:
-            raise InvariantBroken(f"a member is both voter and learner in {configuration}")
+            raise RaftInvariantBroken(f"a member is both voter and learner in {configuration}")
         return configuration, self.progress
 
 
-class Changer:
+class ConfigurationChanger:
     """Computes the configuration that results from a membership change, without side effects."""
 
     def __init__(
@@ -408,8 +408,8 @@ class Changer:
         progress.recent_active = True
         return progress
 
-    def _draft(self) -> Draft:
-        return Draft(self._configuration, self._progress, self._make_progress)
+    def _draft(self) -> ConfigurationDraft:
+        return ConfigurationDraft(self._configuration, self._progress, self._make_progress)
 
     def change(self, change: ConfChangeV2) -> tuple[Configuration, ProgressMap]:
         """Return the configuration after ``change``; raises InvalidConfChange."""
@@ -464,7 +464,7 @@ class Changer:
     def restore(self, state: ConfState) -> tuple[Configuration, ProgressMap]:
         """Return the configuration stored as ``state``, with initial progress for every member."""
         configuration = Configuration.from_conf_state(state)
-        draft = Draft(configuration, {}, self._make_progress)
+        draft = ConfigurationDraft(configuration, {}, self._make_progress)
         for member in configuration.members:
             draft.progress[member] = self._make_progress(member in configuration.learners)
         return draft.finish(auto_leave=state.auto_leave)

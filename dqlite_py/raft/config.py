@@ -21,7 +21,7 @@ class ReadOnlyMode(IntEnum):
     LEASE_BASED = 1
 
 
-class Random(Protocol):
+class RandomSource(Protocol):
     """The source of random numbers for the Raft core, used only for election timeouts."""
 
     def randrange(self, start: int, stop: int) -> int:
@@ -71,12 +71,12 @@ class TraceEvent(NamedTuple):
     them immediately.
     """
 
-    what: str
-    facts: Mapping[str, Any]
+    description: str
+    fields: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Config:
+class RawNodeConfig:
     """The settings of one Raft member. ``validate`` raises ValueError if they are inconsistent.
 
     ``election_tick`` and ``heartbeat_tick`` count calls of ``tick``. The election timeout is drawn
@@ -94,7 +94,7 @@ class Config:
 
     id: int
     storage: LogReader
-    random: Random
+    random: RandomSource
     election_tick: int = 10
     heartbeat_tick: int = 1
     applied: int = 0
@@ -109,14 +109,14 @@ class Config:
     check_quorum: bool = False
     pre_vote: bool = False
     read_only: ReadOnlyMode = ReadOnlyMode.SAFE
-    commit_told_when_asked: bool = False
+    defer_commit_notices: bool = False
     disable_proposal_forwarding: bool = False
     disable_conf_change_validation: bool = False
     step_down_on_removal: bool = False
-    stands_in: bool = False
+    is_witness: bool = False
     trace: Callable[[TraceEvent], None] | None = None
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise ValueError if a member with these settings could not work."""
         if self.id <= 0 or self.id >= (1 << 64) - 2:
             raise ValueError("a member id must be positive and not a storage pseudo id")

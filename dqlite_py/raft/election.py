@@ -6,20 +6,20 @@ from enum import Enum
 from typing import Final, NoReturn
 
 from dqlite_py.raft.confchange import VoteResult
-from dqlite_py.raft.follower import LEADERS_MESSAGES
+from dqlite_py.raft.follower import FROM_LEADER_HANDLERS
 from dqlite_py.raft.leader import broadcast_append
 from dqlite_py.raft.messages import Message, MessageKind, Role
-from dqlite_py.raft.stand_in import stand_for
+from dqlite_py.raft.stand_in import campaign_for_lagging_candidate
 from dqlite_py.raft.state import RaftState
 
 TRANSFER_CONTEXT: Final = b"transfer"
 """In a vote request: the leader requested this election, so voters ignore its lease."""
 
-FORGETFUL_CONTEXT: Final = b"forgetful"
+MAY_HAVE_LOST_VOTES_CONTEXT: Final = b"forgetful"
 """In a granted pre-vote: the voter may have lost votes that it cast in later terms."""
 
 
-class Campaign(Enum):
+class CampaignType(Enum):
     """The kind of campaign: a pre-vote round, a regular election or a leadership transfer."""
 
     PRE_ELECTION = "pre-election"
@@ -27,48 +27,48 @@ class Campaign(Enum):
     TRANSFER = "transfer"
 
 
-def start_election(raft: RaftState, campaign: Campaign) -> None:
+def start_election(raft: RaftState, campaign: CampaignType) -> None:
     """Start a campaign if this member is a voter and has applied all committed membership changes.
 
     With an unapplied change, the member might count a quorum of an outdated configuration.
     """
     if raft.role is Role.LEADER:
-        raft.note("ignoring MsgHup because already leader")
+        raft.trace("ignoring MsgHup because already leader")
     elif not raft.is_promotable():
-        raft.note("is unpromotable")
+        raft.trace("is unpromotable")
     elif raft.log.has_unapplied_conf_change():
-        raft.note("has pending configuration changes")
+        raft.trace("has pending configuration changes")
     else:
-        raft.note("is starting a new election")
+        raft.trace("is starting a new election")
         # Without a pre-vote round, voters cannot report that they may have lost votes.
-        raft.has_doubtful_votes = campaign is Campaign.ELECTION
-        _ask_for_votes(raft, campaign)
+        raft.needs_term_floor = campaign is CampaignType.ELECTION
+        _request_votes(raft, campaign)
 
 
-def campaign_at_once(raft: RaftState, message: Message) -> None:
+def handle_timeout_now(raft: RaftState, message: Message) -> None:
     """Campaign for a leadership transfer. The log is known to be current, so skip the pre-vote."""
-    raft.note("received MsgTimeoutNow", message=message)
-    start_election(raft, Campaign.TRANSFER)
+    raft.trace("received MsgTimeoutNow", message=message)
+    start_election(raft, CampaignType.TRANSFER)
 
 
-def _ask_for_votes(raft: RaftState, campaign: Campaign) -> None:
+def _request_votes(raft: RaftState, campaign: CampaignType) -> None:
     """Request a vote from every voter. This member's own vote passes through its storage."""
-    if campaign is Campaign.PRE_ELECTION:
+    if campaign is CampaignType.PRE_ELECTION:
         raft.become_pre_candidate()
-        request, answer = MessageKind.PRE_VOTE, MessageKind.PRE_VOTE_RESP
+        request, response = MessageKind.PRE_VOTE, MessageKind.PRE_VOTE_RESP
         term = raft.term + 1  # the term of the real election; the member's own term is unchanged
     else:
         raft.become_candidate()
-        request, answer = MessageKind.VOTE, MessageKind.VOTE_RESP
+        request, response = MessageKind.VOTE, MessageKind.VOTE_RESP
         term = raft.term
     log = raft.log
-    context = TRANSFER_CONTEXT if campaign is Campaign.TRANSFER else b""
+    context = TRANSFER_CONTEXT if campaign is CampaignType.TRANSFER else b""
     for voter in sorted(raft.configuration.voters.ids):
         if voter == raft.id:
             # Counted only after the term and vote are durable.
-            raft.messages_after_append.append(Message(answer, to=voter, from_=raft.id, term=term))
+            raft.messages_after_append.append(Message(response, to=voter, from_=raft.id, term=term))
             continue
-        raft.note("sent a vote request", log=log, kind=request, to=voter)
+        raft.trace("sent a vote request", log=log, kind=request, to=voter)
         raft.messages.append(
             Message(
                 request,
@@ -82,7 +82,7 @@ def _ask_for_votes(raft: RaftState, campaign: Campaign) -> None:
         )
 
 
-def answer_vote_request(raft: RaftState, message: Message) -> None:
+def handle_vote_request(raft: RaftState, message: Message) -> None:
     """Respond to a vote or pre-vote request.
 
     A member votes for one candidate per term, and only if the candidate's log is at least as up to
@@ -96,7 +96,7 @@ def answer_vote_request(raft: RaftState, message: Message) -> None:
         or (is_pre_vote and message.term > raft.term)
     )
     granted = may_vote and raft.log.is_up_to_date(message.index, message.log_term)
-    note_vote(raft, "cast" if granted else "rejected", message)
+    trace_vote(raft, "cast" if granted else "rejected", message)
     # A granted pre-vote carries the requested term. A rejection carries this member's term, so that
     # an outdated candidate learns it.
     raft.messages_after_append.append(
@@ -106,47 +106,49 @@ def answer_vote_request(raft: RaftState, message: Message) -> None:
             from_=raft.id,
             term=message.term if granted else raft.term,
             reject=not granted,
-            context=FORGETFUL_CONTEXT if is_pre_vote and raft.may_have_forgotten else b"",
+            context=MAY_HAVE_LOST_VOTES_CONTEXT
+            if is_pre_vote and raft.may_have_lost_votes
+            else b"",
         )
     )
     if granted and not is_pre_vote:
         raft.election_elapsed = 0
         raft.vote = message.from_
-    elif not granted and raft.config.stands_in:
-        stand_for(raft, message)
+    elif not granted and raft.config.is_witness:
+        campaign_for_lagging_candidate(raft, message)
 
 
-def note_vote(raft: RaftState, what: str, request: Message) -> None:
+def trace_vote(raft: RaftState, outcome: str, request: Message) -> None:
     """Trace the outcome of a vote request."""
     left_ticks = raft.election_tick - raft.election_elapsed
-    raft.note(what, log=raft.log, vote=raft.vote, message=request, left_ticks=left_ticks)
+    raft.trace(outcome, log=raft.log, vote=raft.vote, message=request, left_ticks=left_ticks)
 
 
-def _take_vote(raft: RaftState, message: Message) -> None:
+def _handle_vote_response(raft: RaftState, message: Message) -> None:
     """Count each member's first vote response, and change role if the election is decided."""
-    rehearses = raft.role is Role.PRE_CANDIDATE
-    if (message.kind == MessageKind.PRE_VOTE_RESP) != rehearses:
+    is_pre_election = raft.role is Role.PRE_CANDIDATE
+    if (message.kind == MessageKind.PRE_VOTE_RESP) != is_pre_election:
         return  # the response belongs to an earlier campaign
     votes, voters = raft.votes, raft.configuration.voters
     votes.setdefault(message.from_, not message.reject)
-    raft.has_doubtful_votes |= message.context == FORGETFUL_CONTEXT
-    raft.note("received a vote", message=message)
-    raft.note("has received votes", message=message, votes=votes, voters=voters.ids)
+    raft.needs_term_floor |= message.context == MAY_HAVE_LOST_VOTES_CONTEXT
+    raft.trace("received a vote", message=message)
+    raft.trace("has received votes", message=message, votes=votes, voters=voters.ids)
     result = voters.vote_result(votes)
     if result is VoteResult.LOST:
         # A rejected pre-vote carries its sender's term, which ``step`` has already compared.
         raft.become_follower(raft.term, 0)
-    elif result is VoteResult.WON and rehearses:
-        _ask_for_votes(raft, Campaign.ELECTION)
+    elif result is VoteResult.WON and is_pre_election:
+        _request_votes(raft, CampaignType.ELECTION)
     elif result is VoteResult.WON:
         raft.become_leader()
         broadcast_append(raft)
 
 
-def _from_leader(raft: RaftState, message: Message) -> None:
+def _follow_leader(raft: RaftState, message: Message) -> None:
     """Become a follower of the sender, which has won this term, and handle its message."""
     raft.become_follower(message.term, message.from_)
-    LEADERS_MESSAGES[message.kind](raft, message)
+    FROM_LEADER_HANDLERS[message.kind](raft, message)
 
 
 def _drop_proposal(raft: RaftState, _message: Message) -> NoReturn:
@@ -154,15 +156,15 @@ def _drop_proposal(raft: RaftState, _message: Message) -> NoReturn:
 
 
 def _ignore_timeout_now(raft: RaftState, message: Message) -> None:
-    raft.note("ignored MsgTimeoutNow", message=message)
+    raft.trace("ignored MsgTimeoutNow", message=message)
 
 
 CANDIDATE_HANDLERS: Final = {
-    MessageKind.APP: _from_leader,
-    MessageKind.HEARTBEAT: _from_leader,
-    MessageKind.SNAP: _from_leader,
-    MessageKind.VOTE_RESP: _take_vote,
-    MessageKind.PRE_VOTE_RESP: _take_vote,
+    MessageKind.APP: _follow_leader,
+    MessageKind.HEARTBEAT: _follow_leader,
+    MessageKind.SNAP: _follow_leader,
+    MessageKind.VOTE_RESP: _handle_vote_response,
+    MessageKind.PRE_VOTE_RESP: _handle_vote_response,
     MessageKind.PROP: _drop_proposal,
     MessageKind.TIMEOUT_NOW: _ignore_timeout_now,
 }

@@ -19,7 +19,7 @@ class PeerNotFound(RaftError):
     """A response came from a member that the current configuration does not contain."""
 
 
-class ForeignLog(PeerNotFound):
+class PeerLogDiverged(PeerNotFound):
     """A peer sent a message that is impossible if both members share one log history.
 
     The peer has lost entries that it acknowledged, or has entries that other members lost. This
@@ -28,7 +28,7 @@ class ForeignLog(PeerNotFound):
     """
 
 
-def second_leader(term: int, leader_id: int) -> str:
+def describe_second_leader(term: int, leader_id: int) -> str:
     """Return the error text for a peer that claims to lead ``term``, which ``leader_id`` leads."""
     return (
         f"it leads term {term} as {leader_id:x} does: a member has voted twice, as one may whose "
@@ -36,15 +36,15 @@ def second_leader(term: int, leader_id: int) -> str:
     )
 
 
-class LocalMessage(RaftError):
+class LocalMessageFromPeer(RaftError):
     """A message that only this process may produce arrived from another member."""
 
 
-class Compacted(RaftError):
+class LogCompacted(RaftError):
     """The requested log index is before the first index in storage."""
 
 
-class Unavailable(RaftError):
+class EntryUnavailable(RaftError):
     """The requested log index is after the last index in storage."""
 
 
@@ -56,7 +56,7 @@ class InvalidConfChange(RaftError):
     """A membership change cannot be applied to the current configuration."""
 
 
-class OutOfStep(RaftError):
+class HistoryDiverged(RaftError):
     """This member's log is older or newer than the cluster's history, so the member must stop.
 
     This is not a bug: the disk of this member, or of other members, was restored from an older
@@ -64,7 +64,7 @@ class OutOfStep(RaftError):
     """
 
 
-class OwnLogLost(OutOfStep):
+class AcknowledgedEntriesLost(HistoryDiverged):
     """This member has acknowledged the entry at ``acknowledged``, but its log ends at ``last``."""
 
     def __init__(self, acknowledged: int, last: int) -> None:
@@ -73,7 +73,7 @@ class OwnLogLost(OutOfStep):
         self.last = last
 
 
-class CommittedElsewhere(OutOfStep):
+class CommittedEntryConflict(HistoryDiverged):
     """The entry at ``index`` is committed on this member, but the leader has a different one."""
 
     def __init__(self, index: int, committed: int, leader_id: int) -> None:
@@ -85,5 +85,5 @@ class CommittedElsewhere(OutOfStep):
         self.leader_id = leader_id
 
 
-class InvariantBroken(RaftError):
+class RaftInvariantBroken(RaftError):
     """Continuing would break a safety property of Raft: the member must stop."""

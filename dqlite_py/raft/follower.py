@@ -7,10 +7,10 @@ from typing import Final
 
 from dqlite_py.raft.config import ReadOnlyMode
 from dqlite_py.raft.errors import (
-    CommittedElsewhere,
-    ForeignLog,
-    OwnLogLost,
-    second_leader,
+    AcknowledgedEntriesLost,
+    CommittedEntryConflict,
+    PeerLogDiverged,
+    describe_second_leader,
 )
 from dqlite_py.raft.messages import Message, MessageKind, ReadState, Role, Snapshot
 from dqlite_py.raft.state import RaftState
@@ -25,25 +25,25 @@ def _handle_append(raft: RaftState, message: Message) -> None:
     leader can then skip a whole conflicting term in one round trip.
     """
     log = raft.log
-    answers = raft.messages_after_append
+    responses = raft.messages_after_append
     if message.index < log.committed:
         # A delayed append, or one from a leader that was elected without this member's committed
         # entries.
-        _require_same_past(raft, message.index, message.log_term)
+        _require_same_history(raft, message.index, message.log_term)
         for entry in message.entries:
-            _require_same_past(raft, entry.index, entry.term)
+            _require_same_history(raft, entry.index, entry.term)
         last: int | None = log.committed
     else:
         last = log.try_append(message.index, message.log_term, message.entries, message.commit)
     if last is not None:
-        answers.append(
+        responses.append(
             Message(_APP_RESP, to=message.from_, from_=raft.id, term=raft.term, index=last)
         )
         return
-    _require_same_past(raft, message.index, message.log_term)
-    raft.note("rejected MsgApp", log=log, message=message)
+    _require_same_history(raft, message.index, message.log_term)
+    raft.trace("rejected MsgApp", log=log, message=message)
     hint, hint_term = log.find_conflict_by_term(min(message.index, log.last), message.log_term)
-    answers.append(
+    responses.append(
         Message(
             _APP_RESP,
             to=message.from_,
@@ -57,13 +57,13 @@ def _handle_append(raft: RaftState, message: Message) -> None:
     )
 
 
-def _require_same_past(raft: RaftState, index: int, term: int) -> None:
+def _require_same_history(raft: RaftState, index: int, term: int) -> None:
     """Raise CommittedEntryConflict if the leader's entry at ``index`` contradicts a committed one.
 
     A majority elected that leader, so the majority has lost what this member has committed.
     """
-    if raft.log.contradicts(index, term):
-        raise CommittedElsewhere(index, raft.log.committed, raft.leader_id)
+    if raft.log.contradicts_committed(index, term):
+        raise CommittedEntryConflict(index, raft.log.committed, raft.leader_id)
 
 
 def _handle_heartbeat(raft: RaftState, message: Message) -> None:
@@ -73,7 +73,7 @@ def _handle_heartbeat(raft: RaftState, message: Message) -> None:
     term. Raises AcknowledgedEntriesLost if the log does not reach that index.
     """
     if message.commit > raft.log.last:
-        raise OwnLogLost(message.commit, raft.log.last)
+        raise AcknowledgedEntriesLost(message.commit, raft.log.last)
     raft.log.commit_to(message.commit)
     if message.reject:
         return
@@ -95,8 +95,8 @@ def _handle_snapshot(raft: RaftState, message: Message) -> None:
         return
     restored = _restore(raft, snapshot)
     log = raft.log
-    what = "answered a restored snapshot" if restored else "answered an ignored snapshot"
-    raft.note(what, log=log, snapshot=snapshot)
+    description = "answered a restored snapshot" if restored else "answered an ignored snapshot"
+    raft.trace(description, log=log, snapshot=snapshot)
     raft.messages_after_append.append(
         Message(
             _APP_RESP,
@@ -112,35 +112,35 @@ def _restore(raft: RaftState, snapshot: Snapshot) -> bool:
     """Replace log and configuration by ``snapshot`` unless the log already contains it."""
     log = raft.log
     if snapshot.index <= log.committed:
-        _require_same_past(raft, snapshot.index, snapshot.term)
+        _require_same_history(raft, snapshot.index, snapshot.term)
         return False
     if raft.role is not Role.FOLLOWER:  # pragma: no cover - defensive
-        raft.note("refused a snapshot", reason="this member is not a follower")
+        raft.trace("refused a snapshot", reason="this member is not a follower")
         raft.become_follower(raft.term + 1, 0)
         return False
     state = snapshot.conf_state
     if raft.id not in (*state.voters, *state.learners, *state.voters_outgoing):
-        raft.note("refused a snapshot", reason="this member is not in its configuration")
+        raft.trace("refused a snapshot", reason="this member is not in its configuration")
         return False
-    if log.matches(snapshot.index, snapshot.term):
+    if log.matches_term(snapshot.index, snapshot.term):
         # Keeping the log keeps its later entries, which may already count for a quorum.
-        raft.note("fast-forwarded commit to snapshot", log=log, snapshot=snapshot)
+        raft.trace("fast-forwarded commit to snapshot", log=log, snapshot=snapshot)
         log.commit_to(snapshot.index)
         return False
     log.restore(snapshot)
     raft.restored_index = snapshot.index
     raft.restore_configuration(state)
-    raft.note("restored snapshot", log=log, snapshot=snapshot)
+    raft.trace("restored snapshot", log=log, snapshot=snapshot)
     return True
 
 
 def _handle_commit(raft: RaftState, message: Message) -> None:
     """Advance the commit index as an empty append would, but without sending a response."""
-    if raft.log.matches(message.index, message.log_term):
+    if raft.log.matches_term(message.index, message.log_term):
         raft.log.commit_to(min(message.commit, message.index))
 
 
-def _from_leader(raft: RaftState, message: Message) -> None:
+def _handle_leader_message(raft: RaftState, message: Message) -> None:
     """Accept the sender as the leader of this term, and handle its message.
 
     Raises PeerLogDiverged if another member already leads this term. Responding to both leaders
@@ -148,11 +148,11 @@ def _from_leader(raft: RaftState, message: Message) -> None:
     """
     if raft.leader_id != message.from_:
         if raft.leader_id:
-            raise ForeignLog(second_leader(raft.term, raft.leader_id))
+            raise PeerLogDiverged(describe_second_leader(raft.term, raft.leader_id))
         raft.leader_id = message.from_
-        raft.has_heard_leader = True
+        raft.has_heard_from_leader = True
     raft.election_elapsed = 0
-    LEADERS_MESSAGES[message.kind](raft, message)
+    FROM_LEADER_HANDLERS[message.kind](raft, message)
 
 
 def _forward_proposal(raft: RaftState, message: Message) -> None:
@@ -171,20 +171,20 @@ def _forward_read(raft: RaftState, message: Message) -> None:
     """
     if message.from_ not in (0, raft.id):
         reason = f"not the leader that {message.from_} takes it for"
-        raft.note("dropping index reading msg", reason=reason)
+        raft.trace("dropping index reading msg", reason=reason)
     elif not raft.leader_id:
-        raft.note("dropping index reading msg", reason="no leader")
+        raft.trace("dropping index reading msg", reason="no leader")
     else:
         raft.messages.append(replace(message, to=raft.leader_id, from_=raft.id))
 
 
-def _read_confirmed(raft: RaftState, message: Message) -> None:
+def _handle_read_index_response(raft: RaftState, message: Message) -> None:
     """Let a pending read run once ``message.index`` is applied.
 
     The leader has committed an entry of its own term at that index (dissertation 6.4). If this
     member's log disagrees, the read would return data that no other member regards as committed.
     """
-    _require_same_past(raft, message.index, message.term)
+    _require_same_history(raft, message.index, message.term)
     raft.read_states.append(ReadState(message.index, message.context))
 
 
@@ -192,18 +192,18 @@ def _forward_transfer(raft: RaftState, message: Message) -> None:
     if raft.leader_id:
         raft.messages.append(replace(message, to=raft.leader_id, term=raft.term))
     else:
-        raft.note("ignored transfer", to=message.from_, reason="no leader")
+        raft.trace("ignored transfer", to=message.from_, reason="no leader")
 
 
 def _forget_leader(raft: RaftState, _message: Message) -> None:
     if raft.config.read_only is ReadOnlyMode.LEASE_BASED:
-        raft.note("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
+        raft.trace("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
     elif raft.leader_id:
-        raft.note("forgetting leader", leader=raft.leader_id)
+        raft.trace("forgetting leader", leader=raft.leader_id)
         raft.leader_id = 0
 
 
-LEADERS_MESSAGES: Final = {
+FROM_LEADER_HANDLERS: Final = {
     MessageKind.APP: _handle_append,
     MessageKind.COMMIT: _handle_commit,
     MessageKind.HEARTBEAT: _handle_heartbeat,
@@ -211,10 +211,10 @@ LEADERS_MESSAGES: Final = {
 }
 
 FOLLOWER_HANDLERS: Final = {
-    **dict.fromkeys(LEADERS_MESSAGES, _from_leader),
+    **dict.fromkeys(FROM_LEADER_HANDLERS, _handle_leader_message),
     MessageKind.PROP: _forward_proposal,
     MessageKind.READ_INDEX: _forward_read,
-    MessageKind.READ_INDEX_RESP: _read_confirmed,
+    MessageKind.READ_INDEX_RESP: _handle_read_index_response,
     MessageKind.TRANSFER_LEADER: _forward_transfer,
     MessageKind.FORGET_LEADER: _forget_leader,
 }

@@ -13,13 +13,13 @@ from dqlite_py.raft.confchange import (
 )
 from dqlite_py.raft.config import ReadOnlyMode
 from dqlite_py.raft.errors import (
-    Compacted,
-    ForeignLog,
     InvalidConfChange,
-    InvariantBroken,
+    LogCompacted,
+    PeerLogDiverged,
     ProposalDropped,
+    RaftInvariantBroken,
     SnapshotTemporarilyUnavailable,
-    second_leader,
+    describe_second_leader,
 )
 from dqlite_py.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
@@ -66,10 +66,10 @@ def propose(raft: RaftState, entries: Sequence[Entry]) -> None:
     if size + ENTRY_OVERHEAD_BYTES * len(appended) <= raft.config.max_size_per_message_bytes:
         batches[appended[0].index] = before, appended
     broadcast_append(raft, batches)
-    raft.commit_untold = False  # a follower that was sent nothing is notified when it responds
+    raft.has_unsent_commit = False  # a follower that was sent nothing is notified when it responds
 
 
-def _propose(raft: RaftState, message: Message) -> None:
+def _handle_proposal(raft: RaftState, message: Message) -> None:
     propose(raft, message.entries)
 
 
@@ -83,9 +83,9 @@ def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entr
                 change = decode_conf_change(entry)
             except InvalidConfChange as error:
                 raft.drop_proposal(str(error))
-            reason = _objection(raft, as_v2(change))
+            reason = _rejection_reason(raft, as_v2(change))
             if reason and not raft.config.disable_conf_change_validation:
-                raft.note(
+                raft.trace(
                     "ignoring conf change", change=change, reason=reason, at=raft.configuration
                 )
                 checked.append(Entry(0, 0))
@@ -95,7 +95,7 @@ def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entr
     return checked
 
 
-def _objection(raft: RaftState, change: ConfChangeV2) -> str:
+def _rejection_reason(raft: RaftState, change: ConfChangeV2) -> str:
     """Return why ``change`` must not be appended now, or an empty string if it may be.
 
     Only one change may be unapplied at a time (dissertation 4.1), or two disjoint majorities could
@@ -114,7 +114,7 @@ def _objection(raft: RaftState, change: ConfChangeV2) -> str:
     if not joint and change.leaves_joint:
         return "not in joint state; refusing empty conf change"
     try:
-        raft.changer(raft.configuration, raft.progress).change(change)
+        raft.new_changer(raft.configuration, raft.progress).change(change)
     except InvalidConfChange as error:
         return str(error)
     return ""
@@ -131,12 +131,12 @@ def leave_joint_if_due(raft: RaftState) -> None:
     try:
         propose(raft, (Entry(0, 0, EntryKind.CONF_CHANGE_V2),))
     except ProposalDropped as dropped:
-        raft.note("not leaving joint configuration", at=raft.configuration, reason=dropped)
+        raft.trace("not leaving joint configuration", at=raft.configuration, reason=dropped)
     else:
-        raft.note("leaving joint configuration", at=raft.configuration)
+        raft.trace("leaving joint configuration", at=raft.configuration)
 
 
-def configuration_changed(raft: RaftState, own: Progress | None) -> None:
+def on_configuration_changed(raft: RaftState, own: Progress | None) -> None:
     """Continue replication under a new configuration, or step down if no longer a voter.
 
     Unless ``step_down_on_removal`` is set, a removed leader keeps leading so that its last entries
@@ -186,14 +186,14 @@ def _try_send_append(
     entries: tuple[Entry, ...] = ()
     batches = {} if batches is None else batches
     try:
-        if progress.full:
+        if progress.is_window_full:
             previous_term = log.term(start - 1)
         else:
             if start not in batches:
                 limit_bytes = raft.config.max_size_per_message_bytes
                 batches[start] = log.term(start - 1), log.entries(start, limit_bytes)
             previous_term, entries = batches[start]
-    except Compacted:
+    except LogCompacted:
         return _try_send_snapshot(raft, to, progress)
     if not entries and not send_if_empty:
         return False
@@ -212,46 +212,46 @@ def _try_send_append(
             commit=log.committed,
         )
     )
-    progress.sent(entries, log.committed)
+    progress.record_sent(entries, log.committed)
     return True
 
 
 def _try_send_snapshot(raft: RaftState, to: int, progress: Progress) -> bool:
     if not progress.recent_active:
-        raft.note("sends no snapshot", to=to, reason="it is not recently active")
+        raft.trace("sends no snapshot", to=to, reason="it is not recently active")
         return False
     log = raft.log
     try:
         snapshot = log.newest_snapshot(to)
     except SnapshotTemporarilyUnavailable:
-        raft.note("sends no snapshot", to=to, reason="snapshot is temporarily unavailable")
+        raft.trace("sends no snapshot", to=to, reason="snapshot is temporarily unavailable")
         return False
     if not snapshot.index:
-        raise InvariantBroken("the log is compacted but storage has no snapshot")
-    raft.note("sent snapshot", log=log, snapshot=snapshot, to=to, progress=progress)
+        raise RaftInvariantBroken("the log is compacted but storage has no snapshot")
+    raft.trace("sent snapshot", log=log, snapshot=snapshot, to=to, progress=progress)
     progress.become_snapshot(snapshot.index)
-    raft.note("paused sending replication messages", to=to, progress=progress)
+    raft.trace("paused sending replication messages", to=to, progress=progress)
     raft.messages.append(
         Message(MessageKind.SNAP, to=to, from_=raft.id, term=raft.term, snapshot=snapshot)
     )
     return True
 
 
-def commit_news(raft: RaftState) -> list[Message]:
+def build_commit_notices(raft: RaftState) -> list[Message]:
     """Return COMMIT messages for the followers that have not been sent the commit index yet.
 
     Only followers in the REPLICATE state get one: they have, or will soon have, the entries before
     ``next``. A follower that lacks those entries ignores the COMMIT, and the next heartbeat reveals
     the gap. Other followers learn the commit index as they catch up.
     """
-    raft.commit_untold = False
-    log, news = raft.log, []
+    raft.has_unsent_commit = False
+    log, notices = raft.log, []
     for peer in raft.peer_ids:
         progress = raft.progress[peer]
         previous = progress.next - 1
         if progress.state is not _REPLICATE or progress.sent_commit >= min(log.committed, previous):
             continue
-        news.append(
+        notices.append(
             Message(
                 MessageKind.COMMIT,
                 to=peer,
@@ -263,7 +263,7 @@ def commit_news(raft: RaftState) -> list[Message]:
             )
         )
         progress.sent_commit = log.committed
-    return news
+    return notices
 
 
 def broadcast_heartbeat(raft: RaftState) -> None:
@@ -277,7 +277,7 @@ def broadcast_heartbeat(raft: RaftState) -> None:
     and has been active since the last quorum check.
     """
     context = raft.pending_reads.heartbeat_context()
-    spares = raft.answers_are_quick and raft.config.check_quorum and not context
+    may_skip_response = raft.is_low_latency and raft.config.check_quorum and not context
     for peer in raft.peer_ids:
         progress = raft.progress[peer]
         commit = min(progress.match, raft.log.committed)
@@ -289,7 +289,7 @@ def broadcast_heartbeat(raft: RaftState) -> None:
                 term=raft.term,
                 commit=commit,
                 context=context,
-                reject=spares
+                reject=may_skip_response
                 and progress.recent_active
                 and progress.state is _REPLICATE
                 and progress.match == raft.log.last,
@@ -315,62 +315,62 @@ def _try_commit(raft: RaftState) -> bool:
             return False
         indexes = sorted([progress[member].match for member in ids])
         index = indexes[(len(indexes) - 1) // 2]
-    if index <= log.committed or not log.matches(index, raft.term):
+    if index <= log.committed or not log.matches_term(index, raft.term):
         return False
     log.commit_to(index)
     return True
 
 
 # --- responses from followers ---------------------------------------------------------------------
-def _append_answered(raft: RaftState, message: Message) -> None:
+def _handle_append_response(raft: RaftState, message: Message) -> None:
     progress = raft.progress.get(message.from_)
     if progress is None:
         return
     progress.recent_active = True
     if message.reject:
-        _append_refused(raft, message, progress)
+        _handle_append_rejection(raft, message, progress)
         return
     index, state, log = message.index, progress.state, raft.log
     if index > log.last:
-        _acknowledged_beyond(raft, message, progress)
-    if not progress.acknowledged(index) and not (progress.match == index and state is _PROBE):
+        _handle_ack_beyond_log(raft, message, progress)
+    if not progress.record_ack(index) and not (progress.match == index and state is _PROBE):
         return
     if state is _PROBE:
         progress.become_replicate()
     elif state is _SNAPSHOT and progress.match + 1 >= log.first_index():
         # The follower caught up, possibly from a different snapshot than the one that was sent.
-        raft.note("recovered from needing snapshot", to=message.from_, progress=progress)
+        raft.trace("recovered from needing snapshot", to=message.from_, progress=progress)
         progress.become_probe()
         progress.become_replicate()
-    tells = not raft.config.commit_told_when_asked
+    notifies_now = not raft.config.defer_commit_notices
     is_self = message.from_ == raft.id
     if index > log.committed and _try_commit(raft):
         if raft.postponed_reads:
             _release_postponed_reads(raft)
-        if tells:
+        if notifies_now:
             broadcast_append(raft)
         else:
-            raft.commit_untold = bool(raft.peer_ids)
+            raft.has_unsent_commit = bool(raft.peer_ids)
     elif not is_self and progress.can_bump_commit(log.committed):
-        if tells:
+        if notifies_now:
             _try_send_append(raft, message.from_, progress, send_if_empty=True)
         else:
-            raft.commit_untold = True
+            raft.has_unsent_commit = True
     if not is_self:
-        _go_on(raft, message.from_, progress)
+        _continue_replication(raft, message.from_, progress)
 
 
-def _go_on(raft: RaftState, member: int, progress: Progress) -> None:
+def _continue_replication(raft: RaftState, member: int, progress: Progress) -> None:
     """Send as many appends as the window allows, and complete a pending leadership transfer."""
     last = raft.log.last
     while progress.next <= last:
         if not _try_send_append(raft, member, progress, send_if_empty=False):
             break
     if member == raft.lead_transferee and progress.match == last:
-        _send_timeout_now(raft, member, at_once=False)
+        _send_timeout_now(raft, member, immediately=False)
 
 
-def _acknowledged_beyond(raft: RaftState, message: Message, progress: Progress) -> NoReturn:
+def _handle_ack_beyond_log(raft: RaftState, message: Message, progress: Progress) -> NoReturn:
     """Raise PeerLogDiverged for a follower that has committed entries beyond the leader's log.
 
     A majority has lost those entries, so the acknowledgement is not counted. The follower detects
@@ -378,27 +378,27 @@ def _acknowledged_beyond(raft: RaftState, message: Message, progress: Progress) 
     """
     last = raft.log.last
     if message.from_ == raft.id:  # pragma: no cover - defensive
-        raise InvariantBroken(f"entry {message.index} is written, but the log ends at {last}")
+        raise RaftInvariantBroken(f"entry {message.index} is written, but the log ends at {last}")
     progress.become_probe()
     progress.next = last + 1
     progress.flow_paused = True
-    raise ForeignLog(
+    raise PeerLogDiverged(
         f"it has committed entry {message.index}, and the log of the leader ends at {last}: its "
         "data is newer than the cluster's"
     )
 
 
-def _append_refused(raft: RaftState, message: Message, progress: Progress) -> None:
+def _handle_append_rejection(raft: RaftState, message: Message, progress: Progress) -> None:
     """Probe further back, skipping the terms that cannot match (see ``find_conflict_by_term``)."""
-    raft.note("received MsgAppResp(rejected)", message=message)
+    raft.trace("received MsgAppResp(rejected)", message=message)
     if progress.state is _PROBE and 0 < message.index == progress.match == progress.next - 1:
         _forget_acknowledgement(raft, message.from_, progress)
     hint = message.reject_hint
     if message.log_term:
         hint, _ = raft.log.find_conflict_by_term(hint, message.log_term)
-    if not progress.rejected(message.index, hint):
+    if not progress.record_rejection(message.index, hint):
         return
-    raft.note("decreased progress", to=message.from_, progress=progress)
+    raft.trace("decreased progress", to=message.from_, progress=progress)
     if progress.state is _REPLICATE:
         progress.become_probe()
     _try_send_append(raft, message.from_, progress, send_if_empty=True)
@@ -424,7 +424,7 @@ def _forget_acknowledgement(raft: RaftState, member: int, progress: Progress) ->
     progress.match = 0
 
 
-def _heartbeat_answered(raft: RaftState, message: Message) -> None:
+def _handle_heartbeat_response(raft: RaftState, message: Message) -> None:
     progress = raft.progress.get(message.from_)
     if progress is None:  # pragma: no cover - defensive
         return
@@ -434,11 +434,11 @@ def _heartbeat_answered(raft: RaftState, message: Message) -> None:
     if progress.match < raft.log.last or progress.state is _PROBE:
         _try_send_append(raft, message.from_, progress, send_if_empty=True)
     if message.context and raft.pending_reads:
-        raft.pending_reads.acknowledged(message.from_, message.context)
+        raft.pending_reads.record_ack(message.from_, message.context)
         _release_confirmed_reads(raft)
 
 
-def snapshot_reported(raft: RaftState, member: int, ok: bool) -> None:
+def handle_snapshot_status(raft: RaftState, member: int, ok: bool) -> None:
     """Resume probing a follower after sending it a snapshot has succeeded or failed."""
     progress = raft.progress.get(member)
     if progress is None or progress.state is not _SNAPSHOT:
@@ -446,19 +446,19 @@ def snapshot_reported(raft: RaftState, member: int, ok: bool) -> None:
     if not ok:
         progress.pending_snapshot = 0
     progress.become_probe()
-    raft.note("snapshot succeeded" if ok else "snapshot failed", to=member, progress=progress)
+    raft.trace("snapshot succeeded" if ok else "snapshot failed", to=member, progress=progress)
     # Wait for the follower's acknowledgement, or for a heartbeat if that was lost.
     progress.flow_paused = True
 
 
-def unreachable(raft: RaftState, member: int) -> None:
+def handle_unreachable(raft: RaftState, member: int) -> None:
     """Switch a follower back to probing after messages to it were lost."""
     progress = raft.progress.get(member)
     if progress is None:
         return
     if progress.state is _REPLICATE:
         progress.become_probe()
-    raft.note("failed to send message", to=member, progress=progress)
+    raft.trace("failed to send message", to=member, progress=progress)
 
 
 def check_quorum(raft: RaftState) -> None:
@@ -466,7 +466,7 @@ def check_quorum(raft: RaftState) -> None:
     progress = raft.progress
     active = {member: each.recent_active for member, each in progress.items()}
     if raft.configuration.voters.vote_result(active) is not VoteResult.WON:
-        raft.note("stepped down since quorum is not active")
+        raft.trace("stepped down since quorum is not active")
         raft.become_follower(raft.term, 0)
     for member, each in progress.items():
         if member != raft.id:
@@ -474,11 +474,11 @@ def check_quorum(raft: RaftState) -> None:
 
 
 # --- leadership transfer --------------------------------------------------------------------------
-def _transfer(raft: RaftState, message: Message) -> None:
-    transfer_to(raft, message.from_)
+def _handle_transfer_leader(raft: RaftState, message: Message) -> None:
+    transfer_leadership(raft, message.from_)
 
 
-def transfer_to(raft: RaftState, target: int) -> None:
+def transfer_leadership(raft: RaftState, target: int) -> None:
     """Bring ``target`` up to date, then make it start an election (dissertation 3.10)."""
     progress = raft.progress.get(target)
     if progress is None:
@@ -490,32 +490,32 @@ def transfer_to(raft: RaftState, target: int) -> None:
         reason = "it is in progress"
     else:
         if raft.lead_transferee:
-            raft.note("abort previous transfer", to=raft.lead_transferee)
+            raft.trace("abort previous transfer", to=raft.lead_transferee)
             raft.lead_transferee = 0
         if target == raft.id:
             reason = "it is the leader"
     if reason:
-        raft.note("ignored transfer", to=target, reason=reason)
+        raft.trace("ignored transfer", to=target, reason=reason)
         return
-    raft.note("starts to transfer leadership", to=target)
+    raft.trace("starts to transfer leadership", to=target)
     # The transfer is aborted after one election timeout.
     raft.election_elapsed = 0
     raft.lead_transferee = target
     if progress.match == raft.log.last:
-        _send_timeout_now(raft, target, at_once=True)
+        _send_timeout_now(raft, target, immediately=True)
     else:
         _try_send_append(raft, target, progress, send_if_empty=True)
 
 
-def _send_timeout_now(raft: RaftState, to: int, *, at_once: bool) -> None:
-    raft.note("sends MsgTimeoutNow immediately" if at_once else "sent MsgTimeoutNow", to=to)
+def _send_timeout_now(raft: RaftState, to: int, *, immediately: bool) -> None:
+    raft.trace("sends MsgTimeoutNow immediately" if immediately else "sent MsgTimeoutNow", to=to)
     raft.messages.append(Message(MessageKind.TIMEOUT_NOW, to=to, from_=raft.id, term=raft.term))
 
 
 # --- reads (dissertation 6.4) -----------------------------------------------------------------
 
 
-def _read_index(raft: RaftState, message: Message) -> None:
+def _handle_read_index(raft: RaftState, message: Message) -> None:
     """Respond with the commit index once it is certain that no newer leader has committed more.
 
     Before the first commit of its own term, a leader's commit index may be lower than what earlier
@@ -524,22 +524,22 @@ def _read_index(raft: RaftState, message: Message) -> None:
     reason = ""
     if len(raft.pending_reads) + len(raft.postponed_reads) >= raft.config.max_pending_reads:
         reason = "too many reads wait"
-    elif message.from_ in raft.disowned:
+    elif message.from_ in raft.diverged_peers:
         # Older versions do not detect this themselves.
         reason = f"{message.from_} would read another history"
     if reason:
-        raft.note("dropping index reading msg", reason=reason)
+        raft.trace("dropping index reading msg", reason=reason)
         return
     if not raft.has_committed_in_term():
         raft.postponed_reads.append(message)
         return
     committed = raft.log.committed
     if raft.config.read_only is ReadOnlyMode.LEASE_BASED:
-        _answer_read(raft, message, committed)
+        _respond_to_read(raft, message, committed)
         return
     raft.pending_reads.add(message, committed)
     context = raft.pending_reads.heartbeat_context()
-    raft.pending_reads.acknowledged(raft.id, context)
+    raft.pending_reads.record_ack(raft.id, context)
     if raft.configuration.voters.is_singleton:
         _release_confirmed_reads(raft)
     else:
@@ -551,17 +551,17 @@ def _release_postponed_reads(raft: RaftState) -> None:
     if raft.has_committed_in_term():  # pragma: no branch - defensive
         postponed, raft.postponed_reads = raft.postponed_reads, []
         for message in postponed:
-            _read_index(raft, message)
+            _handle_read_index(raft, message)
 
 
 def _release_confirmed_reads(raft: RaftState) -> None:
     reads = raft.pending_reads
-    sequence = raft.configuration.voters.committed_index(reads.confirmed())
+    sequence = raft.configuration.voters.committed_index(reads.acked_sequences())
     for read in reads.release(sequence):
-        _answer_read(raft, read.request, read.index)
+        _respond_to_read(raft, read.request, read.index)
 
 
-def _answer_read(raft: RaftState, request: Message, index: int) -> None:
+def _respond_to_read(raft: RaftState, request: Message, index: int) -> None:
     if request.from_ in (0, raft.id):
         raft.read_states.append(ReadState(index, request.context))
         return
@@ -577,20 +577,20 @@ def _answer_read(raft: RaftState, request: Message, index: int) -> None:
     )
 
 
-def _second_leader(raft: RaftState, _message: Message) -> NoReturn:
+def _reject_second_leader(raft: RaftState, _message: Message) -> NoReturn:
     """Reject a message from a second leader of this term, which requires a member to vote twice."""
-    raise ForeignLog(second_leader(raft.term, raft.id))
+    raise PeerLogDiverged(describe_second_leader(raft.term, raft.id))
 
 
 LEADER_HANDLERS: Final = {
-    MessageKind.APP: _second_leader,
-    MessageKind.COMMIT: _second_leader,
-    MessageKind.HEARTBEAT: _second_leader,
-    MessageKind.SNAP: _second_leader,
-    MessageKind.PROP: _propose,
-    MessageKind.APP_RESP: _append_answered,
-    MessageKind.HEARTBEAT_RESP: _heartbeat_answered,
-    MessageKind.READ_INDEX: _read_index,
-    MessageKind.TRANSFER_LEADER: _transfer,
+    MessageKind.APP: _reject_second_leader,
+    MessageKind.COMMIT: _reject_second_leader,
+    MessageKind.HEARTBEAT: _reject_second_leader,
+    MessageKind.SNAP: _reject_second_leader,
+    MessageKind.PROP: _handle_proposal,
+    MessageKind.APP_RESP: _handle_append_response,
+    MessageKind.HEARTBEAT_RESP: _handle_heartbeat_response,
+    MessageKind.READ_INDEX: _handle_read_index,
+    MessageKind.TRANSFER_LEADER: _handle_transfer_leader,
 }
 """The handlers of a leader for messages of its own term."""

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from dqlite_py.raft.config import LogReader
-from dqlite_py.raft.errors import Compacted, InvariantBroken, Unavailable
+from dqlite_py.raft.errors import EntryUnavailable, LogCompacted, RaftInvariantBroken
 from dqlite_py.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
     NO_LIMIT,
     Entry,
     EntryKind,
     Snapshot,
-    size_bytes,
+    entries_size_bytes,
 )
 
 _SCAN_BYTES = 1 << 20
 
 
-def _silent(_what: str, **_facts: object) -> None:
+def _no_trace(_description: str, **_fields: object) -> None:
     """Discard a trace event."""
 
 
@@ -41,7 +41,7 @@ class RaftLog:
         self,
         storage: LogReader,
         max_applying_bytes: int = NO_LIMIT,
-        note: Callable[..., None] = _silent,
+        trace: Callable[..., None] = _no_trace,
     ) -> None:
         start, last = storage.first_index() - 1, storage.last_index()
         self.storage = storage
@@ -55,7 +55,7 @@ class RaftLog:
         self._max_applying_bytes = max_applying_bytes
         self._applying_bytes = 0
         self._applying_paused = False
-        self._note = note
+        self._trace = trace
 
     # --- lookups ----------------------------------------------------------------------------------
     def first_index(self) -> int:
@@ -75,28 +75,28 @@ class RaftLog:
             return self.last_term
         if index >= self.offset:
             if index > self.last:
-                raise Unavailable(f"index {index}")
+                raise EntryUnavailable(f"index {index}")
             return self.unstable[index - self.offset].term
         if self.snapshot is None:
             return self.storage.term(index)
         if index != self.snapshot.index:  # pragma: no cover - defensive
-            raise Compacted(f"index {index}")
+            raise LogCompacted(f"index {index}")
         return self.snapshot.term
 
     def term_or_zero(self, index: int) -> int:
         """Return the term of the entry at ``index``, or 0 if the log does not have it."""
         try:
             return self.term(index)
-        except (Compacted, Unavailable):
+        except (LogCompacted, EntryUnavailable):
             return 0
 
-    def matches(self, index: int, term: int) -> bool:
+    def matches_term(self, index: int, term: int) -> bool:
         """Return whether the log has an entry of ``term`` at ``index`` (dissertation 3.5)."""
         if index == self.last:
             return term == self.last_term
         try:
             return self.term(index) == term
-        except (Compacted, Unavailable):
+        except (LogCompacted, EntryUnavailable):
             return False
 
     def is_up_to_date(self, index: int, term: int) -> bool:
@@ -106,7 +106,7 @@ class RaftLog:
         """
         return (term, index) >= (self.last_term, self.last)
 
-    def contradicts(self, index: int, term: int) -> bool:
+    def contradicts_committed(self, index: int, term: int) -> bool:
         """Return whether an entry of ``term`` at ``index`` conflicts with the committed entries.
 
         Of the compacted entries, only the term of the last one is known. Terms never decrease along
@@ -126,7 +126,7 @@ class RaftLog:
         while index > 0:
             try:
                 own = self.term(index)
-            except (Compacted, Unavailable):
+            except (LogCompacted, EntryUnavailable):
                 return index, 0
             if own <= term:
                 return index, own
@@ -150,13 +150,13 @@ class RaftLog:
         if lo >= offset:
             return tuple(limit_size(self.unstable[lo - offset : hi - offset], max_bytes))
         if self.snapshot is not None:  # pragma: no cover - defensive
-            raise Compacted(f"index {lo}")
+            raise LogCompacted(f"index {lo}")
         stable = tuple(self.storage.entries(lo, min(hi, offset), max_bytes))
         if hi <= offset or len(stable) < offset - lo:
             return stable
-        left_bytes = max_bytes - size_bytes(stable)
+        left_bytes = max_bytes - entries_size_bytes(stable)
         rest = limit_size(self.unstable[: hi - offset], left_bytes)
-        return stable + tuple(rest) if size_bytes(rest) <= left_bytes else stable
+        return stable + tuple(rest) if entries_size_bytes(rest) <= left_bytes else stable
 
     def newest_snapshot(self, to: int) -> Snapshot:
         """Return the newest snapshot for member ``to``; raises SnapshotTemporarilyUnavailable."""
@@ -170,19 +170,19 @@ class RaftLog:
         """
         start = entries[0].index
         if start <= self.committed:
-            raise InvariantBroken(
+            raise RaftInvariantBroken(
                 f"append at {start} is not after the commit index {self.committed}"
             )
         if start == self.last + 1:
             self.unstable.extend(entries)
         elif start > self.last:
-            raise InvariantBroken(f"gap between log end {self.last} and appended index {start}")
+            raise RaftInvariantBroken(f"gap between log end {self.last} and appended index {start}")
         elif start <= self.offset:
-            self._note("replace the unstable entries", index=start)
+            self._trace("replace the unstable entries", index=start)
             self.unstable = list(entries)
             self.offset = self.offset_in_progress = start
         else:
-            self._note("truncate the unstable entries", index=start)
+            self._trace("truncate the unstable entries", index=start)
             self.unstable[start - self.offset :] = entries
             self.offset_in_progress = min(self.offset_in_progress, start)
         self.last, self.last_term = entries[-1].index, entries[-1].term
@@ -197,7 +197,7 @@ class RaftLog:
         only from the first conflict on (dissertation figure 3.1, AppendEntries 3-5). Raises
         RaftInvariantBroken if the conflict is at or below the commit index.
         """
-        if not self.matches(index, term):
+        if not self.matches_term(index, term):
             return None
         last_new = index + len(entries)
         if index == self.last:  # the common case
@@ -214,9 +214,9 @@ class RaftLog:
     def _count_known(self, entries: tuple[Entry, ...]) -> int:
         """Return the length of the prefix of ``entries`` that is already in the log."""
         for count, entry in enumerate(entries):
-            if not self.matches(entry.index, entry.term):
+            if not self.matches_term(entry.index, entry.term):
                 if entry.index <= self.last:
-                    self._note("found conflict", index=entry.index, new_term=entry.term,
+                    self._trace("found conflict", index=entry.index, new_term=entry.term,
                                existing_term=self.term_or_zero(entry.index))  # fmt: skip
                 return count
         return len(entries)
@@ -224,14 +224,14 @@ class RaftLog:
     def commit_to(self, index: int) -> None:
         """Advance the commit index. Raises RaftInvariantBroken if ``index`` is beyond the log."""
         if index > self.last:
-            raise InvariantBroken(
+            raise RaftInvariantBroken(
                 f"commit index {index} is beyond the last index {self.last}: log lost?"
             )
         self.committed = max(self.committed, index)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the whole log by ``snapshot``, which is committed by definition."""
-        self._note("starts to restore snapshot", log=self, snapshot=snapshot)
+        self._trace("starts to restore snapshot", log=self, snapshot=snapshot)
         self.committed = self.last = snapshot.index
         self.last_term = snapshot.term
         self.unstable = []
@@ -257,8 +257,8 @@ class RaftLog:
         unstable = self.unstable
         held_term = unstable[count - 1].term if 0 < count <= len(unstable) else 0
         if not held_term or held_term != term:
-            what = "mismatched in unstable log" if held_term else "missing from unstable log"
-            self._note(what, index=index, stable_term=term, held_term=held_term)
+            description = "mismatched in unstable log" if held_term else "missing from unstable log"
+            self._trace(description, index=index, stable_term=term, held_term=held_term)
             return
         del unstable[:count]
         self.offset = index + 1
@@ -298,7 +298,7 @@ class RaftLog:
         left_bytes = self._max_applying_bytes - self._applying_bytes
         entries = self.slice(self.applying + 1, limit + 1, left_bytes)
         self.applying = entries[-1].index
-        self._applying_bytes += size_bytes(entries)
+        self._applying_bytes += entries_size_bytes(entries)
         self._applying_paused = (
             self._applying_bytes >= self._max_applying_bytes or self.applying < limit
         )
@@ -311,7 +311,7 @@ class RaftLog:
         index.
         """
         if not self.applied <= index <= self.committed:
-            raise InvariantBroken(
+            raise RaftInvariantBroken(
                 f"applied {index} is outside [{self.applied}, commit {self.committed}]"
             )
         self._applying_bytes = max(0, self._applying_bytes - done_bytes)
@@ -325,10 +325,10 @@ class RaftLog:
         if self.snapshot is not None:  # pragma: no cover - concurrent snapshot
             lo = max(lo, self.snapshot.index + 1)
         while lo < hi:
-            found = self.slice(lo, hi, _SCAN_BYTES)
-            if any(entry.kind is not EntryKind.NORMAL for entry in found):
+            entries = self.slice(lo, hi, _SCAN_BYTES)
+            if any(entry.kind is not EntryKind.NORMAL for entry in entries):
                 return True
-            lo += len(found)
+            lo += len(entries)
         return False
 
 

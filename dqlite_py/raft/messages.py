@@ -28,7 +28,7 @@ _C = TypeVar("_C")
 
 
 @dataclass_transform(frozen_default=True)
-def _value(cls: type[_C]) -> type[_C]:
+def _value_class(cls: type[_C]) -> type[_C]:
     """Make a value class whose immutability the type checker enforces.
 
     A dataclass frozen at run time assigns every field through ``object.__setattr__``, which makes
@@ -45,7 +45,7 @@ class EntryKind(IntEnum):
     CONF_CHANGE_V2 = 2
 
 
-@_value
+@_value_class
 class Entry:
     """One entry of the replicated log."""
 
@@ -181,7 +181,7 @@ RESPONSE_KINDS: Final = frozenset(
 """The message kinds that are ignored when the sender is not in the configuration."""
 
 
-TERMED_KINDS: Final = frozenset(
+KINDS_REQUIRING_TERM: Final = frozenset(
     {
         MessageKind.APP,
         MessageKind.COMMIT,
@@ -199,7 +199,7 @@ TERMED_KINDS: Final = frozenset(
 """The message kinds that must carry the sender's term, because term 0 would bypass term checks."""
 
 
-@_value
+@_value_class
 class Message:
     """A message between Raft members, or between the Raft core and its storage.
 
@@ -242,6 +242,6 @@ def payload_bytes(entries: Sequence[Entry]) -> int:
     return total
 
 
-def size_bytes(entries: Sequence[Entry]) -> int:
+def entries_size_bytes(entries: Sequence[Entry]) -> int:
     """Return the size of the entries for size limits: their data plus a fixed overhead each."""
     return payload_bytes(entries) + ENTRY_OVERHEAD_BYTES * len(entries)

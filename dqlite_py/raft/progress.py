@@ -39,8 +39,8 @@ class Progress:
         "_max_bytes",
         "_max_messages",
         "flow_paused",
-        "full",
         "is_learner",
+        "is_window_full",
         "match",
         "next",
         "pending_snapshot",
@@ -66,7 +66,7 @@ class Progress:
         self.recent_active = False
         self.flow_paused = False
         self.is_learner = is_learner
-        self.full = False
+        self.is_window_full = False
         self._max_messages = max_messages
         self._max_bytes = max_bytes
         self._inflight: deque[tuple[int, int]] = deque()
@@ -74,16 +74,16 @@ class Progress:
 
     def copy(self) -> Progress:
         """Return an independent copy, for use in a changed configuration."""
-        twin = Progress(self.match, self.next, self._max_messages, self._max_bytes)
+        clone = Progress(self.match, self.next, self._max_messages, self._max_bytes)
         for name in self.__slots__:
-            setattr(twin, name, getattr(self, name))
-        twin._inflight = self._inflight.copy()
-        return twin
+            setattr(clone, name, getattr(self, name))
+        clone._inflight = self._inflight.copy()
+        return clone
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
         self.pending_snapshot = 0
-        self.flow_paused = self.full = False
+        self.flow_paused = self.is_window_full = False
         self._inflight.clear()
         self._inflight_bytes = 0
 
@@ -106,7 +106,7 @@ class Progress:
         self.next = index + 1
         self.sent_commit = index
 
-    def sent(self, entries: Sequence[Entry], commit: int) -> None:
+    def record_sent(self, entries: Sequence[Entry], commit: int) -> None:
         """Record that an append with ``entries`` and the commit index ``commit`` was sent."""
         self.sent_commit = commit
         if self.state is not ProgressState.REPLICATE:
@@ -119,12 +119,12 @@ class Progress:
             self.next += len(entries)
             self._inflight.append((self.next - 1, size_bytes))
             self._inflight_bytes += size_bytes
-            self.full = len(self._inflight) >= self._max_messages or (
+            self.is_window_full = len(self._inflight) >= self._max_messages or (
                 0 < self._max_bytes <= self._inflight_bytes
             )
-        self.flow_paused = self.full
+        self.flow_paused = self.is_window_full
 
-    def acknowledged(self, index: int) -> bool:
+    def record_ack(self, index: int) -> bool:
         """Advance ``match`` to ``index``. Return False if it was already that high."""
         if index <= self.match:
             return False
@@ -135,13 +135,13 @@ class Progress:
         inflight = self._inflight
         while inflight and inflight[0][0] <= index:
             self._inflight_bytes -= inflight.popleft()[1]
-        if self.full:
-            self.full = len(inflight) >= self._max_messages or (
+        if self.is_window_full:
+            self.is_window_full = len(inflight) >= self._max_messages or (
                 0 < self._max_bytes <= self._inflight_bytes
             )
         return True
 
-    def rejected(self, index: int, hint: int) -> bool:
+    def record_rejection(self, index: int, hint: int) -> bool:
         """Decrease ``next`` after the follower rejected an append that follows ``index``.
 
         ``hint`` is the last index at which the logs may agree. Returns False if the rejection is
@@ -178,5 +178,5 @@ class Progress:
         if not self.recent_active:
             words.append("inactive")
         if self._inflight:  # pragma: no cover - transcripts only
-            words.append(f"inflight={len(self._inflight)}{'[full]' if self.full else ''}")
+            words.append(f"inflight={len(self._inflight)}{'[full]' if self.is_window_full else ''}")
         return " ".join(words)

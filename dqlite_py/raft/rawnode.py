@@ -16,36 +16,41 @@ from dqlite_py.raft.confchange import (
     as_v2,
     encode_conf_change,
 )
-from dqlite_py.raft.config import Config
+from dqlite_py.raft.config import RawNodeConfig
 from dqlite_py.raft.election import (
     CANDIDATE_HANDLERS,
     TRANSFER_CONTEXT,
-    Campaign,
-    answer_vote_request,
-    campaign_at_once,
-    note_vote,
+    CampaignType,
+    handle_timeout_now,
+    handle_vote_request,
     start_election,
+    trace_vote,
 )
-from dqlite_py.raft.errors import ForeignLog, InvariantBroken, LocalMessage, PeerNotFound
-from dqlite_py.raft.follower import FOLLOWER_HANDLERS, LEADERS_MESSAGES
+from dqlite_py.raft.errors import (
+    LocalMessageFromPeer,
+    PeerLogDiverged,
+    PeerNotFound,
+    RaftInvariantBroken,
+)
+from dqlite_py.raft.follower import FOLLOWER_HANDLERS, FROM_LEADER_HANDLERS
 from dqlite_py.raft.leader import (
     LEADER_HANDLERS,
     broadcast_heartbeat,
+    build_commit_notices,
     check_quorum,
-    commit_news,
-    configuration_changed,
+    handle_snapshot_status,
+    handle_unreachable,
     leave_joint_if_due,
+    on_configuration_changed,
     propose,
-    snapshot_reported,
-    unreachable,
 )
 from dqlite_py.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
+    KINDS_REQUIRING_TERM,
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,
     LOCAL_KINDS,
     RESPONSE_KINDS,
-    TERMED_KINDS,
     ConfState,
     Entry,
     EntryKind,
@@ -58,7 +63,7 @@ from dqlite_py.raft.messages import (
     SoftState,
     payload_bytes,
 )
-from dqlite_py.raft.stand_in import hand_over, is_of_use
+from dqlite_py.raft.stand_in import check_successor_progress, transfer_to_best_voter
 from dqlite_py.raft.state import RaftState
 
 _APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
@@ -92,7 +97,7 @@ class Ready(NamedTuple):
 class RawNode(RaftState):
     """One Raft member. It is single-threaded, performs no I/O and has no clock except ``tick``."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: RawNodeConfig) -> None:
         super().__init__(config)
         self._async = config.async_storage_writes
         self._soft_state = (self.leader_id, self.role)
@@ -154,7 +159,7 @@ class RawNode(RaftState):
             self.election_elapsed = 0
             self.campaign()
 
-    def hasten_first_election(self) -> None:
+    def shorten_first_election_timeout(self) -> None:
         """Campaign about one election timeout sooner if no leader was heard from since startup.
 
         Call this once a majority is connected. An existing leader would make contact within a tick
@@ -162,8 +167,8 @@ class RawNode(RaftState):
         effect once the term has reached ``term_floor``, which must grow faster than terms do.
         """
         config = self.config
-        is_first = not self.has_heard_leader and self.role is Role.FOLLOWER
-        if is_first and config.pre_vote and not config.stands_in and self.term < self.term_floor:
+        is_first = not self.has_heard_from_leader and self.role is Role.FOLLOWER
+        if is_first and config.pre_vote and not config.is_witness and self.term < self.term_floor:
             self.election_elapsed = max(self.election_elapsed, self.election_tick - 2)
 
     def _tick_leader(self) -> None:
@@ -174,38 +179,44 @@ class RawNode(RaftState):
                 check_quorum(self)
             # A transfer that takes this long has failed; proposals are accepted again.
             self.lead_transferee = 0
-            if self.config.stands_in and self.role is Role.LEADER and not is_of_use(self):
-                self.note("stepped down since nobody can take over")
+            if (
+                self.config.is_witness
+                and self.role is Role.LEADER
+                and not check_successor_progress(self)
+            ):
+                self.trace("stepped down since nobody can take over")
                 self.become_follower(self.term, 0)
             leave_joint_if_due(self)
-        if self.config.stands_in and self.role is Role.LEADER:
-            hand_over(self)
+        if self.config.is_witness and self.role is Role.LEADER:
+            transfer_to_best_voter(self)
         if self.role is Role.LEADER and self.heartbeat_elapsed >= self.config.heartbeat_tick:
             self.heartbeat_elapsed = 0
             broadcast_heartbeat(self)
 
-    def fit(self, election_tick: int, *, answers_are_quick: bool) -> None:
+    def adapt_to_latency(self, election_tick: int, *, is_low_latency: bool) -> None:
         """Adapt the timing to the measured latency to a majority. Neither value affects safety.
 
         ``election_tick`` replaces the configured value. ``is_low_latency`` means that responses
         arrive within one tick; a leader then does not request redundant heartbeat responses.
         """
-        self.answers_are_quick = answers_are_quick
+        self.is_low_latency = is_low_latency
         if election_tick != self.election_tick:
             self.election_tick = election_tick
             self._draw_election_timeout()
 
     def campaign(self) -> None:
         """Start an election now, if this member is eligible."""
-        start_election(self, Campaign.PRE_ELECTION if self.config.pre_vote else Campaign.ELECTION)
+        start_election(
+            self, CampaignType.PRE_ELECTION if self.config.pre_vote else CampaignType.ELECTION
+        )
 
-    def propose(self, datas: Sequence[bytes]) -> None:
+    def propose(self, payloads: Sequence[bytes]) -> None:
         """Propose one entry for each of ``payloads``, atomically and in this order.
 
         A leader appends them before this call returns. A follower forwards them, and they may be
         lost. Raises ProposalDropped if the proposal certainly has no effect.
         """
-        self._propose(tuple([Entry(0, 0, _NORMAL, data) for data in datas]))
+        self._propose(tuple([Entry(0, 0, _NORMAL, data) for data in payloads]))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
         """Propose a membership change. Once committed, it takes effect with ``apply_conf_change``.
@@ -237,9 +248,9 @@ class RawNode(RaftState):
         """
         kind, sender, term = message.kind, message.from_, message.term
         if sender not in (LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD):
-            if kind in LOCAL_KINDS or (not term and kind in TERMED_KINDS):
+            if kind in LOCAL_KINDS or (not term and kind in KINDS_REQUIRING_TERM):
                 name = MessageKind(kind).name
-                raise LocalMessage(f"{name} of term {term} from {sender}")
+                raise LocalMessageFromPeer(f"{name} of term {term} from {sender}")
             if kind in RESPONSE_KINDS and sender not in self.progress and sender != self.id:
                 raise PeerNotFound(f"{sender:x} is not in the configuration")
         if term and term != self.term:
@@ -253,9 +264,9 @@ class RawNode(RaftState):
             return
         try:
             handler(self, message)
-        except ForeignLog:
-            if sender not in self.disowned:
-                self.disowned.add(sender)
+        except PeerLogDiverged:
+            if sender not in self.diverged_peers:
+                self.diverged_peers.add(sender)
                 raise
 
     def _handle(self, message: Message) -> None:
@@ -274,12 +285,12 @@ class RawNode(RaftState):
     def report_unreachable(self, member_id: int) -> None:
         """Report that the latest messages to ``member_id`` were not delivered."""
         if self.role is Role.LEADER:
-            unreachable(self, member_id)
+            handle_unreachable(self, member_id)
 
     def report_snapshot(self, member_id: int, ok: bool) -> None:
         """Report the outcome of sending a snapshot. Appends to the member are paused until then."""
         if self.role is Role.LEADER:
-            snapshot_reported(self, member_id, ok)
+            handle_snapshot_status(self, member_id, ok)
 
     def transfer_leader(self, member_id: int) -> None:
         """Request a leadership transfer to ``member_id``; it expires after an election timeout."""
@@ -290,14 +301,14 @@ class RawNode(RaftState):
         self._handle(Message(MessageKind.FORGET_LEADER))
 
     # --- work for the application -----------------------------------------------------------------
-    def commit_news(self) -> list[Message]:
+    def take_commit_notices(self) -> list[Message]:
         """As leader, return COMMIT messages for the followers that do not know the commit index.
 
         They may be sent immediately. See ``RawNodeConfig.defer_commit_notices``.
         """
-        return commit_news(self) if self.role is Role.LEADER else []
+        return build_commit_notices(self) if self.role is Role.LEADER else []
 
-    def take_appends(self) -> list[Message]:
+    def take_append_messages(self) -> list[Message]:
         """Remove and return the outgoing messages before ``ready``, if all of them are appends.
 
         With asynchronous storage, this lets the leader send entries to followers before it prepares
@@ -431,7 +442,7 @@ class RawNode(RaftState):
     ) -> None:
         """Queue the messages that depend on the write; hold this member's own until ``advance``."""
         if self._outstanding is not None:
-            raise InvariantBroken("ready called twice without advance")
+            raise RaftInvariantBroken("ready called twice without advance")
         steps = self._steps_on_advance
         for message in after_append:
             (steps if message.to == self.id else messages).append(message)
@@ -448,13 +459,13 @@ class RawNode(RaftState):
         storage is asynchronous, where completion is reported by messages.
         """
         if ready is not self._outstanding:
-            raise InvariantBroken("advance does not follow its ready")
+            raise RaftInvariantBroken("advance does not follow its ready")
         self._outstanding = None
         steps, self._steps_on_advance = self._steps_on_advance, []
         for message in steps:
             self.step(message)
 
-    def _written(self, message: Message) -> None:
+    def _handle_storage_append_response(self, message: Message) -> None:
         if message.index:
             self.log.stable_to(message.index, message.log_term)
         if message.snapshot is not None:
@@ -471,7 +482,7 @@ class RawNode(RaftState):
         if self.configuration.auto_leave:
             leave_joint_if_due(self)
 
-    def _applied(self, message: Message) -> None:
+    def _handle_storage_apply_response(self, message: Message) -> None:
         entries = message.entries
         if entries:  # pragma: no branch - defensive
             data_bytes = payload_bytes(entries)
@@ -488,17 +499,17 @@ class RawNode(RaftState):
         InvalidConfChange, and changes nothing, if the change is invalid.
         """
         if not 0 < index <= self.restored_index:
-            changer = self.changer(self.configuration, self.progress)
+            changer = self.new_changer(self.configuration, self.progress)
             configuration, progress = changer.change(as_v2(change))
             self.applied_configuration = configuration
-            self._switch(configuration, progress)
+            self._switch_configuration(configuration, progress)
             if self.role is Role.LEADER:
-                configuration_changed(self, progress.get(self.id))
+                on_configuration_changed(self, progress.get(self.id))
             return configuration.conf_state()
         if self.log.snapshot is not None:
             state = self.applied_configuration.conf_state()
-            start = self.changer(Configuration(), {}).restore(state)
-            self.applied_configuration, _ = self.changer(*start).change(as_v2(change))
+            start = self.new_changer(Configuration(), {}).restore(state)
+            self.applied_configuration, _ = self.new_changer(*start).change(as_v2(change))
         return self.applied_configuration.conf_state()
 
     # --- terms --------------------------------------------------------------------------------
@@ -509,14 +520,14 @@ class RawNode(RaftState):
         if is_vote and self._is_in_lease() and message.context != TRANSFER_CONTEXT:
             # A removed or partitioned member must not disrupt a working leader (dissertation
             # 4.2.3).
-            note_vote(self, "ignored", message)
+            trace_vote(self, "ignored", message)
             return False
         if kind == MessageKind.PRE_VOTE:
             return True  # a pre-vote does not change the term
         if kind == MessageKind.PRE_VOTE_RESP and not message.reject:
             return True  # it carries the term that this member proposed
-        self.note("received a message with higher term", message=message)
-        self.become_follower(message.term, message.from_ if kind in LEADERS_MESSAGES else 0)
+        self.trace("received a message with higher term", message=message)
+        self.become_follower(message.term, message.from_ if kind in FROM_LEADER_HANDLERS else 0)
         return True
 
     def _is_in_lease(self) -> bool:
@@ -529,42 +540,44 @@ class RawNode(RaftState):
     def _handle_lower_term(self, message: Message) -> None:
         """Ignore a message from an earlier term, or respond so that its sender learns the term."""
         kind, config = message.kind, self.config
-        answer: MessageKind | None = None
+        response: MessageKind | None = None
         if kind == MessageKind.PRE_VOTE:
-            note_vote(self, "rejected", message)
-            answer = MessageKind.PRE_VOTE_RESP
+            trace_vote(self, "rejected", message)
+            response = MessageKind.PRE_VOTE_RESP
         elif kind in (MessageKind.HEARTBEAT, MessageKind.APP) and (
             config.check_quorum or config.pre_vote
         ):
             # With pre-vote or check-quorum, a member in a later term never starts an election that
             # would depose an older leader. Respond so that the leader steps down; otherwise this
             # member would stay cut off.
-            answer = MessageKind.APP_RESP
-        if answer is not None:
-            is_vote = answer is MessageKind.PRE_VOTE_RESP
+            response = MessageKind.APP_RESP
+        if response is not None:
+            is_vote = response is MessageKind.PRE_VOTE_RESP
             self.messages_after_append.append(
-                Message(answer, to=message.from_, from_=self.id, term=self.term, reject=is_vote)
+                Message(response, to=message.from_, from_=self.id, term=self.term, reject=is_vote)
             )
             return
         if kind != MessageKind.STORAGE_APPEND_RESP:
-            self.note("ignored a message with lower term", message=message)
+            self.trace("ignored a message with lower term", message=message)
             return
         # Writes of a later term may be in progress for the same indexes, so only the snapshot
         # counts: it is committed in any term.
         if message.index:
-            self.note("ignored a report with lower term", message=message)
+            self.trace("ignored a report with lower term", message=message)
         if message.snapshot is not None:
             self._applied_snapshot(message.snapshot)
 
-    _ALWAYS: ClassVar[_Handlers] = {
-        MessageKind.VOTE: answer_vote_request,
-        MessageKind.PRE_VOTE: answer_vote_request,
-        MessageKind.STORAGE_APPEND_RESP: _written,
-        MessageKind.STORAGE_APPLY_RESP: _applied,
+    _COMMON_HANDLERS: ClassVar[_Handlers] = {
+        MessageKind.VOTE: handle_vote_request,
+        MessageKind.PRE_VOTE: handle_vote_request,
+        MessageKind.STORAGE_APPEND_RESP: _handle_storage_append_response,
+        MessageKind.STORAGE_APPLY_RESP: _handle_storage_apply_response,
     }
     _HANDLERS: ClassVar[dict[Role, _Handlers]] = {
-        Role.FOLLOWER: _ALWAYS | FOLLOWER_HANDLERS | {MessageKind.TIMEOUT_NOW: campaign_at_once},
-        Role.PRE_CANDIDATE: _ALWAYS | CANDIDATE_HANDLERS,
-        Role.CANDIDATE: _ALWAYS | CANDIDATE_HANDLERS,
-        Role.LEADER: _ALWAYS | LEADER_HANDLERS,
+        Role.FOLLOWER: _COMMON_HANDLERS
+        | FOLLOWER_HANDLERS
+        | {MessageKind.TIMEOUT_NOW: handle_timeout_now},
+        Role.PRE_CANDIDATE: _COMMON_HANDLERS | CANDIDATE_HANDLERS,
+        Role.CANDIDATE: _COMMON_HANDLERS | CANDIDATE_HANDLERS,
+        Role.LEADER: _COMMON_HANDLERS | LEADER_HANDLERS,
     }

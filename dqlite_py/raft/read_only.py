@@ -43,13 +43,13 @@ class PendingReads:
         """Return the context for the next heartbeat; it is empty if no request is pending."""
         return self._last.to_bytes(8, "big") if self._queue else b""
 
-    def acknowledged(self, member: int, context: bytes) -> None:
+    def record_ack(self, member: int, context: bytes) -> None:
         """Record that ``member`` echoed ``context`` in a heartbeat response."""
         sequence = int.from_bytes(context, "big")
         if sequence > self._confirmed.get(member, 0):
             self._confirmed[member] = sequence
 
-    def confirmed(self) -> dict[int, int]:
+    def acked_sequences(self) -> dict[int, int]:
         """Return the highest sequence number that each member has echoed."""
         return self._confirmed
 

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from dqlite_py.raft.confchange import Changer, Configuration, ProgressMap
-from dqlite_py.raft.config import Config, TraceEvent
-from dqlite_py.raft.errors import InvariantBroken, ProposalDropped
+from dqlite_py.raft.confchange import Configuration, ConfigurationChanger, ProgressMap
+from dqlite_py.raft.config import RawNodeConfig, TraceEvent
+from dqlite_py.raft.errors import ProposalDropped, RaftInvariantBroken
 from dqlite_py.raft.log import RaftLog
 from dqlite_py.raft.messages import ConfState, Entry, Message, MessageKind, ReadState, Role
 from dqlite_py.raft.progress import Progress
 from dqlite_py.raft.read_only import PendingReads
 
-PATIENCE: Final = 5
+WITNESS_ELECTION_TIMEOUTS: Final = 5
 """The number of election timeouts without a leader after which a witness campaigns."""
 
 
@@ -36,11 +36,11 @@ class RaftState:
     member's log, term or vote, and may be sent only after those are durable.
     """
 
-    def __init__(self, config: Config) -> None:
-        config.check()
+    def __init__(self, config: RawNodeConfig) -> None:
+        config.validate()
         self.config = config
         self.id = config.id
-        self.log = RaftLog(config.storage, config.max_committed_bytes_per_ready, self.note)
+        self.log = RaftLog(config.storage, config.max_committed_bytes_per_ready, self.trace)
         self.configuration = Configuration()
         self.applied_configuration = Configuration()
         self.progress: ProgressMap = {}
@@ -55,12 +55,12 @@ class RaftState:
         self.restored_index = 0
         self.pending_conf_index = 0
         self.uncommitted_bytes = 0
-        self.commit_untold = False
-        self.has_heard_leader = False  # since this process started
-        self.has_doubtful_votes = False  # see ``become_candidate``
+        self.has_unsent_commit = False
+        self.has_heard_from_leader = False  # since this process started
+        self.needs_term_floor = False  # see ``become_candidate``
         self.term_floor = 0  # see ``RawNode.tick``
-        self.disowned: set[int] = set()  # peers that sent impossible messages in this term
-        self.heir_match = 0  # see ``witness.check_successor_progress``
+        self.diverged_peers: set[int] = set()  # peers that sent impossible messages in this term
+        self.successor_match = 0  # see ``witness.check_successor_progress``
         self.votes: dict[int, bool] = {}
         self.pending_reads = PendingReads()
         self.postponed_reads: list[Message] = []
@@ -69,15 +69,15 @@ class RaftState:
         self.messages_after_append: list[Message] = []
         # ``RawNode.adapt_to_latency`` sets this and the next attribute.
         self.election_tick = config.election_tick
-        self.answers_are_quick = False
+        self.is_low_latency = False
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.randomized_election_timeout = 0
         self._load(config)
 
-    def _load(self, config: Config) -> None:
+    def _load(self, config: RawNodeConfig) -> None:
         hard_state, conf_state = config.storage.initial_state()
-        self.had_voted = hard_state.term != 0
+        self.voted_before_start = hard_state.term != 0
         self.restore_configuration(conf_state)
         self.applied_configuration = self.configuration
         # The log may start after the stored commit index, because entries are applied and compacted
@@ -87,28 +87,34 @@ class RaftState:
         if config.applied:
             self.log.applied_to(config.applied, 0)
         self.become_follower(self.term, 0)
-        self.note("newRaft", log=self.log, voters=self.configuration.voters.ids)
+        self.trace("newRaft", log=self.log, voters=self.configuration.voters.ids)
 
-    def note(self, what: str, **facts: object) -> None:
+    def trace(self, description: str, **fields: object) -> None:
         """Pass an event to the trace callback, if one is configured."""
         if self.config.trace is not None:
-            self.config.trace(TraceEvent(what, {"node": self.id, "term": self.term, **facts}))
+            self.config.trace(
+                TraceEvent(description, {"node": self.id, "term": self.term, **fields})
+            )
 
     def restore_configuration(self, state: ConfState) -> None:
         """Switch to the configuration of a snapshot or of storage, and reset all progress."""
-        self._switch(*self.changer(self.configuration, self.progress).restore(state))
+        self._switch_configuration(
+            *self.new_changer(self.configuration, self.progress).restore(state)
+        )
 
-    def changer(self, configuration: Configuration, progress: ProgressMap) -> Changer:
+    def new_changer(
+        self, configuration: Configuration, progress: ProgressMap
+    ) -> ConfigurationChanger:
         """Return a ``ConfigurationChanger`` that starts from ``configuration``."""
         config = self.config
         window = config.max_inflight_messages, config.max_inflight_bytes
-        return Changer(configuration, progress, self.log.last, *window)
+        return ConfigurationChanger(configuration, progress, self.log.last, *window)
 
-    def _switch(self, configuration: Configuration, progress: ProgressMap) -> None:
+    def _switch_configuration(self, configuration: Configuration, progress: ProgressMap) -> None:
         self.configuration = configuration
         self.progress = progress
         self.peer_ids = tuple(sorted(progress.keys() - {self.id}))
-        self.note("switched to configuration", configuration=configuration)
+        self.trace("switched to configuration", configuration=configuration)
         own = progress.get(self.id)
         self.is_learner = own is not None and own.is_learner
 
@@ -132,9 +138,9 @@ class RaftState:
         self.heartbeat_elapsed = 0
         self._draw_election_timeout()
         self.votes = {}
-        self.disowned = set()
-        self.heir_match = 0
-        self.commit_untold = False
+        self.diverged_peers = set()
+        self.successor_match = 0
+        self.has_unsent_commit = False
         self.pending_conf_index = 0
         self.uncommitted_bytes = 0
         self.pending_reads = PendingReads()
@@ -150,28 +156,30 @@ class RaftState:
     def _draw_election_timeout(self) -> None:
         """Randomize the election timeout, so that split votes are rare (dissertation 3.4)."""
         tick = self.election_tick
-        patience = (PATIENCE - 1) * tick if self.config.stands_in else 0
-        self.randomized_election_timeout = patience + self.config.random.randrange(tick, 2 * tick)
+        extra_ticks = (WITNESS_ELECTION_TIMEOUTS - 1) * tick if self.config.is_witness else 0
+        self.randomized_election_timeout = extra_ticks + self.config.random.randrange(
+            tick, 2 * tick
+        )
 
     def _enter(self, role: Role) -> None:
         self.role = role
-        self.note("became", role=role)
+        self.trace("became", role=role)
 
     def become_follower(self, term: int, leader_id: int) -> None:
         """Become a follower of ``leader_id`` in ``term``. A ``leader_id`` of 0 means unknown."""
         self._reset(term)
         self.leader_id = leader_id
-        self.has_heard_leader = self.has_heard_leader or leader_id != 0
+        self.has_heard_from_leader = self.has_heard_from_leader or leader_id != 0
         self._enter(Role.FOLLOWER)
 
     @property
-    def may_have_forgotten(self) -> bool:
+    def may_have_lost_votes(self) -> bool:
         """Whether this member voted before it started and has not heard from a leader since.
 
         Its disk may have been restored from an older copy, so it may have voted in later terms than
         it remembers.
         """
-        return self.had_voted and not self.has_heard_leader
+        return self.voted_before_start and not self.has_heard_from_leader
 
     def become_candidate(self) -> None:
         """Start a new term and vote for this member.
@@ -182,18 +190,18 @@ class RaftState:
         least ``term_floor``, which is above all past terms.
         """
         if self.role is Role.LEADER:  # pragma: no cover - defensive
-            raise InvariantBroken("a leader cannot become candidate")
-        doubtful = self.has_doubtful_votes and self.peer_ids
-        self._reset(max(self.term + 1, self.term_floor if doubtful else 0))
+            raise RaftInvariantBroken("a leader cannot become candidate")
+        use_floor = self.needs_term_floor and self.peer_ids
+        self._reset(max(self.term + 1, self.term_floor if use_floor else 0))
         self.vote = self.id
         self._enter(Role.CANDIDATE)
 
     def become_pre_candidate(self) -> None:
         """Become a pre-candidate, to test whether an election could be won. Term and vote stay."""
         if self.role is Role.LEADER:  # pragma: no cover - defensive
-            raise InvariantBroken("a leader cannot become pre-candidate")
+            raise RaftInvariantBroken("a leader cannot become pre-candidate")
         self.votes = {}
-        self.has_doubtful_votes = self.may_have_forgotten
+        self.needs_term_floor = self.may_have_lost_votes
         self.leader_id = 0
         self._enter(Role.PRE_CANDIDATE)
 
@@ -204,10 +212,10 @@ class RaftState:
         may be a membership change.
         """
         if self.role is Role.FOLLOWER:  # pragma: no cover - defensive
-            raise InvariantBroken("a follower cannot become leader")
+            raise RaftInvariantBroken("a follower cannot become leader")
         self._reset(self.term)
         self.leader_id = self.id
-        self.has_heard_leader = True
+        self.has_heard_from_leader = True
         self.role = Role.LEADER
         own = self.progress[self.id]
         own.become_replicate()
@@ -243,5 +251,5 @@ class RaftState:
 
     def drop_proposal(self, reason: str) -> NoReturn:
         """Trace the reason and raise ProposalDropped."""
-        self.note("dropping proposal", reason=reason)
+        self.trace("dropping proposal", reason=reason)
         raise ProposalDropped(reason)

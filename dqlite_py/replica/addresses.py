@@ -21,59 +21,63 @@ from dqlite_py.errors import (
     PeerUrlExists,
 )
 from dqlite_py.peers.contract import FeatureVersion
-from dqlite_py.peers.outbound import address_of
+from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.replica.contract import Calls, Member
+from dqlite_py.replica.contract import CallRouter, Member
 from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.reachability import PATIENCE_S, Neighbours
+from dqlite_py.replica.reachability import UNREACHABLE_GRACE_S, PeerView
 from dqlite_py.seams import replace_file
 
-METHOD: Final = "peers.met"  # the response is [[member id, [peer URL, ...]], ...]
+KNOWN_ADDRESSES_CALL: Final = "peers.met"  # the response is [[member id, [peer URL, ...]], ...]
 
 
-class Whereabouts:
+class AddressLookup:
     """Discovers the new addresses of unreachable members by querying the connected ones.
 
     Two members that have both moved know only each other's old address. Each connects to a third
     member that has not moved, reports its own address there, and requests the other's.
     """
 
-    def __init__(self, transport: PeerTransport, router: Calls) -> None:
+    def __init__(self, transport: PeerTransport, router: CallRouter) -> None:
         self._transport = transport
-        router.register(METHOD, self._serve)
+        router.register(KNOWN_ADDRESSES_CALL, self._serve)
 
     async def run(self) -> None:
         """Query the connected peers every few seconds while any member is unreachable."""
         while True:
-            await asyncio.sleep(PATIENCE_S)
+            await asyncio.sleep(UNREACHABLE_GRACE_S)
             transport = self._transport
-            if transport.peers() - transport.connected():
-                await self._ask()
+            if transport.peer_ids() - transport.connected_peers():
+                await self._query_peers()
 
-    async def _ask(self) -> None:
+    async def _query_peers(self) -> None:
         """Request and dial the addresses known to each connected peer that supports the call."""
         transport = self._transport
-        introductions = transport.introductions()
-        for member_id in sorted(transport.connected() & introductions.keys()):
-            if introductions[member_id].version < FeatureVersion.INTRODUCTIONS:
+        introductions = transport.peer_infos()
+        for member_id in sorted(transport.connected_peers() & introductions.keys()):
+            if introductions[member_id].protocol_version < FeatureVersion.PEER_INFO:
                 continue
             try:
-                answer = await transport.call(member_id, METHOD, b"", PATIENCE_S)
+                response = await transport.call(
+                    member_id, KNOWN_ADDRESSES_CALL, b"", UNREACHABLE_GRACE_S
+                )
             except DqliteError:  # the next round retries
                 continue
-            for missing, urls in msgpack.unpackb(answer):
-                transport.also_dial(missing, urls)
+            for missing, urls in msgpack.unpackb(response):
+                transport.set_fallback_urls(missing, urls)
 
     async def _serve(self, _payload: bytes) -> bytes:
-        met = self._transport.introductions().items()
-        answer: bytes = msgpack.packb([[one, list(said.peer_urls)] for one, said in met])
-        return answer
+        met = self._transport.peer_infos().items()
+        response: bytes = msgpack.packb(
+            [[one, list(introduction.peer_urls)] for one, introduction in met]
+        )
+        return response
 
 
-FORMAT: Final = 1
+PEER_URLS_FILE_FORMAT: Final = 1
 
 
-class OwnAddresses:
+class PeerUrlPublisher:
     """Updates this member's peer URLs in the member list after it has moved.
 
     Members dial the URLs in the member list. As in etcd, the configured URLs are used when a member
@@ -83,15 +87,15 @@ class OwnAddresses:
     """
 
     def __init__(
-        self, env: ReplicaEnv, urls: Sequence[str], neighbours: Neighbours, router: Calls
+        self, env: ReplicaEnv, urls: Sequence[str], peer_view: PeerView, router: CallRouter
     ) -> None:
         """``urls`` are the peer URLs that this process was started with."""
         self._env = env
         self._urls = urls
         self._path = f"{env.directory}/{PEER_URLS_FILE}"
-        self._neighbours = neighbours
+        self._peer_view = peer_view
         self._router = router
-        self._last: list[str] | None = None  # None until the state file has been read
+        self._previous_urls: list[str] | None = None  # None until the state file has been read
         self._unreached_since_s: float | None = None
 
     async def publish(self) -> bool:
@@ -103,9 +107,9 @@ class OwnAddresses:
         """
         if not self._urls:  # pragma: no cover - defensive
             return True
-        if self._last is None:
-            self._last = await self._env.files.run(self._load)
-        record = self._neighbours.catalog.member(self._neighbours.member_id)
+        if self._previous_urls is None:
+            self._previous_urls = await self._env.file_worker.run(self._load)
+        record = self._peer_view.catalog.member(self._peer_view.member_id)
         if record is not None and set(record.peer_urls) != set(self._urls):
             has_moved = self._has_moved(record)
             if has_moved is None:
@@ -115,10 +119,10 @@ class OwnAddresses:
                     await self._update(record.id)
                 except PeerUrlExists:
                     return False  # pragma: no cover - address conflict
-        if set(self._last) != set(self._urls):
+        if set(self._previous_urls) != set(self._urls):
             with suppress(DiskFull):  # the file is a hint, and the next start writes it
-                await self._env.files.run(self._store)
-                self._last = list(self._urls)
+                await self._env.file_worker.run(self._store)
+                self._previous_urls = list(self._urls)
         return True
 
     def _has_moved(self, record: Member) -> bool | None:
@@ -127,20 +131,20 @@ class OwnAddresses:
         Older releases wrote no state file, and an operator may have updated the member list since.
         Without the file, the list is kept if any peer reaches this member at a listed URL.
         """
-        if self._last:
-            return set(self._last) != set(self._urls)
-        transport = self._neighbours.transport
-        if len(self._neighbours.catalog.members) == 1:  # pragma: no cover - no stored addresses
+        if self._previous_urls:
+            return set(self._previous_urls) != set(self._urls)
+        transport = self._peer_view.transport
+        if len(self._peer_view.catalog.members) == 1:  # pragma: no cover - no stored addresses
             # `snapshot restore --data-dir` leaves the default if it is given no address.
             return set(record.peer_urls) == set(DEFAULT_PEER_URLS)
-        if reached_at := transport.reached_at():
-            return not reached_at & {"", *map(address_of, record.peer_urls)}
+        if reached_at := transport.dialed_addresses():
+            return not reached_at & {"", *map(peer_url_to_address, record.peer_urls)}
         now_s = self._env.clock.now_s()
-        if not transport.connected():
+        if not transport.connected_peers():
             self._unreached_since_s = None
         elif self._unreached_since_s is None:
             self._unreached_since_s = now_s
-        elif now_s - self._unreached_since_s >= PATIENCE_S:
+        elif now_s - self._unreached_since_s >= UNREACHABLE_GRACE_S:
             return True
         return None
 
@@ -150,12 +154,12 @@ class OwnAddresses:
         A leader of an older release dials only listed addresses. It never reaches a member that has
         moved, but that member can reach it.
         """
-        transport, method = self._neighbours.transport, "member.update"
+        transport, method = self._peer_view.transport, "member.update"
         request = msgpack.packb([member_id, list(self._urls), None, None])
-        if self._neighbours.raw.leader_id:
+        if self._peer_view.raft.leader_id:
             await self._router.call_leader(method, request, self._env.limits.request_timeout_s)
             return
-        for other in sorted(transport.connected()):
+        for other in sorted(transport.connected_peers()):
             with suppress(NotLeader, PeerUnreachable):
                 await transport.call(other, method, request, self._env.limits.request_timeout_s)
                 return
@@ -167,11 +171,13 @@ class OwnAddresses:
         except (FileNotFoundError, ValueError):  # without the file, the member list decides
             return []
         match document:
-            case {"format": int(version), "peer_urls": list(urls)} if version == FORMAT:
+            case {"format": int(version), "peer_urls": list(urls)} if (
+                version == PEER_URLS_FILE_FORMAT
+            ):
                 return [str(url) for url in urls]
             case _:  # pragma: no cover - newer file format
                 return []
 
     def _store(self) -> None:
-        document = {"format": FORMAT, "peer_urls": list(self._urls)}
+        document = {"format": PEER_URLS_FILE_FORMAT, "peer_urls": list(self._urls)}
         replace_file(self._env.disk, self._path, json.dumps(document).encode() + b"\n")

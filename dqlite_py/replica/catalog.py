@@ -19,13 +19,13 @@ from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 
-PRIMARY = "etcd"  # holds etcd's keyspace and exists in every cluster
+PRIMARY_DATABASE = "etcd"  # holds etcd's keyspace and exists in every cluster
 _VERSION = 1
 _WITNESS_VERSION = 2  # used if there is a witness, so that older releases refuse the catalog
 # Values of a member's learner flag. Older releases treat any true value as "learner", so they can
 # still read entries, manifests and snapshots that contain these.
 _STAYS_LEARNER = 2
-_LET_IN = 3
+_SELF_JOINED = 3
 # Older releases refuse a catalog with additional fields, but they preserve any number in the list
 # of removed members. Newer fields are therefore stored in that list as negative numbers, which
 # match no member id. Each number holds half of a 64-bit field and a tag, so their order does not
@@ -50,7 +50,7 @@ class DatabaseRecord:
     @property
     def file_name(self) -> str:
         """The name that the database's files share, without an extension."""
-        return self.name if self.name == PRIMARY else f"{self.name}-{self.creation_index}"
+        return self.name if self.name == PRIMARY_DATABASE else f"{self.name}-{self.creation_index}"
 
 
 class StampState(NamedTuple):
@@ -59,8 +59,8 @@ class StampState(NamedTuple):
     See ``CommitStamper``.
     """
 
-    last_us: int = 0
-    covers_members: bool = False
+    last_stamp_us: int = 0
+    all_members_support: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +76,10 @@ class Catalog:
     cluster_id: int = 0
     members: tuple[Member, ...] = ()
     databases: tuple[DatabaseRecord, ...] = ()
-    removed: tuple[int, ...] = ()
-    parent_id: int = 0
+    removed_member_ids: tuple[int, ...] = ()
+    parent_cluster_id: int = 0
     branch_index: int = 0
-    stamps: StampState | None = None
+    stamp_state: StampState | None = None
 
     def member(self, member_id: int) -> Member | None:
         """Return the member with this id, or None."""
@@ -94,10 +94,10 @@ class Catalog:
     def without_member(self, member_id: int) -> Catalog:
         """Return a catalog without the member, with its id recorded as removed."""
         kept = tuple(m for m in self.members if m.id != member_id)
-        removed = self.removed
+        removed = self.removed_member_ids
         if member_id not in removed:
             removed = tuple(sorted((*removed, member_id)))
-        return replace(self, members=kept, removed=removed)
+        return replace(self, members=kept, removed_member_ids=removed)
 
     def with_database(self, record: DatabaseRecord) -> Catalog:
         """Return a catalog with the database ``record`` added."""
@@ -121,7 +121,13 @@ def pack_member(member: Member) -> list[object]:
     """Return a member record as a list that msgpack can serialize."""
     learner: int = member.is_learner
     if learner:
-        learner = _STAYS_LEARNER if member.stays_learner else _LET_IN if member.let_in else True
+        learner = (
+            _STAYS_LEARNER
+            if member.stays_learner
+            else _SELF_JOINED
+            if member.is_self_joined
+            else True
+        )
     return [
         member.id,
         member.name,
@@ -143,7 +149,7 @@ def unpack_member(data: list[object]) -> Member:
                 tuple(map(str, client_urls)),
                 bool(learner),
                 stays_learner=learner == _STAYS_LEARNER,
-                let_in=learner == _LET_IN,
+                is_self_joined=learner == _SELF_JOINED,
                 is_witness=bool(witness),
             )
         case _:  # pragma: no cover - defensive
@@ -158,7 +164,7 @@ def encode(catalog: Catalog) -> bytes:
             catalog.cluster_id,
             [pack_member(m) for m in catalog.members],
             [[d.name, d.creation_index, d.page_size, d.quota_bytes] for d in catalog.databases],
-            [*_pack_extensions(catalog), *catalog.removed],
+            [*_pack_extensions(catalog), *catalog.removed_member_ids],
         ]
     )
     return data
@@ -187,11 +193,11 @@ def decode(data: bytes, path: str = "catalogue") -> Catalog:
 
 def _pack_extensions(catalog: Catalog) -> list[int]:
     fields: dict[int, int] = {}
-    if catalog.parent_id or catalog.branch_index:
+    if catalog.parent_cluster_id or catalog.branch_index:
         fields[_LINEAGE_OF] = catalog.cluster_id
-        fields[_PARENT_ID], fields[_BRANCH_INDEX] = catalog.parent_id, catalog.branch_index
-    if catalog.stamps is not None:
-        fields[_LAST_STAMP], fields[_STAMP_COVERS] = catalog.stamps
+        fields[_PARENT_ID], fields[_BRANCH_INDEX] = catalog.parent_cluster_id, catalog.branch_index
+    if catalog.stamp_state is not None:
+        fields[_LAST_STAMP], fields[_STAMP_COVERS] = catalog.stamp_state
     return [
         -((2 * tag + is_low) << _HALF_BITS | half)
         for tag, value in fields.items()
@@ -210,7 +216,7 @@ def _unpack_extensions(removed: list[int]) -> dict[int, int]:
 
 
 @dataclass(frozen=True, slots=True)
-class Version:
+class CatalogVersion:
     """The catalog and Raft configuration that hold from ``index`` until the next change."""
 
     index: int
@@ -221,11 +227,11 @@ class Version:
 class CatalogHistory:
     """All versions of the catalog between the start of the log and the applied index."""
 
-    def __init__(self, first: Version) -> None:
+    def __init__(self, first: CatalogVersion) -> None:
         self._versions = [first]
 
     @property
-    def latest(self) -> Version:
+    def latest(self) -> CatalogVersion:
         """The catalog version at the applied index."""
         return self._versions[-1]
 
@@ -233,15 +239,15 @@ class CatalogHistory:
         """Record the catalog that results from the entry at ``index``."""
         previous = self.latest
         assert index > previous.index
-        self._versions.append(Version(index, conf_state or previous.conf_state, catalog))
+        self._versions.append(CatalogVersion(index, conf_state or previous.conf_state, catalog))
 
-    def at(self, index: int) -> Version:
+    def version_at(self, index: int) -> CatalogVersion:
         """Return the catalog version that held right after the entry at ``index`` was applied."""
         position = bisect_right(self._versions, index, key=lambda v: v.index) - 1
         assert position >= 0, (index, self._versions[0].index)
         return self._versions[position]
 
-    def first_with(self, member_id: int) -> int:
+    def first_index_with_member(self, member_id: int) -> int:
         """Return the earliest retained index from which a current member is in the catalog."""
         index = self.latest.index
         for version in reversed(self._versions):
@@ -255,6 +261,6 @@ class CatalogHistory:
         position = bisect_right(self._versions, index, key=lambda v: v.index) - 1
         del self._versions[:position]
 
-    def reset(self, version: Version) -> None:
+    def reset(self, version: CatalogVersion) -> None:
         """Replace the whole history by one version, after a snapshot was installed."""
         self._versions = [version]

@@ -8,10 +8,10 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.seams import Clock
 
-RETENTION_S: Final = 60.0  # in addition to the duration of the transfer
+CATCH_UP_RETENTION_S: Final = 60.0  # in addition to the duration of the transfer
 
 
-class CatchUps:
+class CatchUpRetention:
     """Tracks the log entries that the recipients of snapshots still need. Event loop only.
 
     A recipient must install its snapshot and then fetch the entries that were logged during the
@@ -19,24 +19,24 @@ class CatchUps:
     after another. Retention is limited in time, so a stuck member cannot fill the leader's disk.
     """
 
-    def __init__(self, raw: RawNode, transport: PeerTransport, clock: Clock) -> None:
-        self._raw = raw
+    def __init__(self, raft: RawNode, transport: PeerTransport, clock: Clock) -> None:
+        self._raft = raft
         self._transport = transport
         self._clock = clock
         self._sent: dict[int, tuple[int, float]] = {}  # snapshot index and deadline, by member
 
     def snapshot_sent(self, member_id: int, index: int, transfer_s: float) -> None:
         """Record that a member has received the snapshot at ``index`` within ``transfer_s``."""
-        self._sent[member_id] = index, self._clock.now_s() + transfer_s + RETENTION_S
+        self._sent[member_id] = index, self._clock.now_s() + transfer_s + CATCH_UP_RETENTION_S
 
-    def floors(self) -> list[int]:
+    def retention_indexes(self) -> list[int]:
         """Return, for each connected recipient, the index after which it needs the log."""
-        now_s, progress = self._clock.now_s(), self._raw.progress
+        now_s, progress = self._clock.now_s(), self._raft.progress
         self._sent = {member: sent for member, sent in self._sent.items() if sent[1] > now_s}
-        if self._raw.role is not Role.LEADER:
+        if self._raft.role is not Role.LEADER:
             return []
         return [
             max(index, progress[member].match)
             for member, (index, _) in self._sent.items()
-            if member in progress and member in self._transport.connected()
+            if member in progress and member in self._transport.connected_peers()
         ]

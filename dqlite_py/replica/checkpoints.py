@@ -26,9 +26,9 @@ from functools import partial
 from dqlite_py.errors import CopyRefused, CorruptFile, DiskFull, ReadersBusy
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.replica.databases import DatabaseSet
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
+from dqlite_py.replica.full_disk import SPACE_RETRY_S, retry_while_disk_full
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.state_changes import StateChanges
@@ -36,9 +36,9 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import CheckpointResult
 
 _RETRY_S = 0.05
-_RETRY_MAX_S = 0.25  # the longest backoff while readers keep a checkpoint incomplete
+_MAX_RETRY_S = 0.25  # the longest backoff while readers keep a checkpoint incomplete
 _PAUSE_FACTOR = 4  # after running out of space, pause for this multiple of the attempt's duration
-_PAUSE_MAX_S = 10.0
+_MAX_PAUSE_S = 10.0
 _FREEING_INTERVAL_S = 3.0  # between checkpoints that are made only to free disk space
 
 
@@ -51,7 +51,7 @@ class Checkpointer:
         databases: DatabaseSet,
         changes: StateChanges,
         leadership: Leadership,
-        driver: Driver,
+        driver: RaftDriver,
     ) -> None:
         self._databases = databases
         self._applied = env.applied
@@ -62,7 +62,7 @@ class Checkpointer:
         self._tasks = env.tasks
         self._clock = env.clock
         self._counters = env.counters
-        self._wanted = asyncio.Event()
+        self._requested = asyncio.Event()
         self.snapshot_wanted = asyncio.Event()  # set while a member waits for a new snapshot
         self._last_index = env.applied.index
         self._held_bytes = 0  # checkpointed pages that readers keep in the WALs
@@ -75,69 +75,69 @@ class Checkpointer:
         self._freed_index, self._freed_s = 0, -math.inf  # the last checkpoint made to free space
         # Held during a checkpoint, and while a snapshot or copy needs the files to stay unchanged.
         self.lock = asyncio.Lock()
-        self.completed = 0
+        self.completed_count = 0
 
-    def poke(self) -> None:
+    def request_if_due(self) -> None:
         """Request a checkpoint if the WALs or the log have grown enough, and enforce the hard
         limit.
         """
         limits = self._limits
         wal_bytes = self._databases.wal_bytes
         if self._held_bytes:  # the next write frees these pages, so do not discount newer ones
-            saved_bytes = sum(one.db.saved_bytes for one in self._databases.hosted)
+            saved_bytes = sum(one.db.checkpointed_wal_bytes for one in self._databases.hosted)
             self._held_bytes = min(self._held_bytes, wal_bytes, saved_bytes)
         self._copied_bytes = min(self._copied_bytes, wal_bytes)
-        if wal_bytes - self._held_bytes >= limits.checkpoint_hard_bytes:
-            self._databases.room.clear()
-            self._wanted.set()  # the current checkpoint may be cancelled, so request another
-            self._update_primary_room()
+        if wal_bytes - self._held_bytes >= limits.wal_hard_limit_bytes:
+            self._databases.wal_capacity.clear()
+            self._requested.set()  # the current checkpoint may be cancelled, so request another
+            self._update_primary_capacity()
         new_bytes = wal_bytes - max(self._held_bytes, self._copied_bytes)
-        due = new_bytes >= limits.checkpoint_soft_bytes
-        if due or self._applied.index - self._last_index >= limits.checkpoint_entries:
-            self._wanted.set()
+        due = new_bytes >= limits.wal_soft_limit_bytes
+        if due or self._applied.index - self._last_index >= limits.checkpoint_interval_entries:
+            self._requested.set()
 
-    def _update_primary_room(self) -> None:
+    def _update_primary_capacity(self) -> None:
         """Give the primary database headroom beyond the hard limit, so SQL cannot block etcd.
 
         The headroom is a third of the limit. A follower applies entries in order, so there the
         headroom applies to all databases together.
         """
-        databases, hard_bytes = self._databases, self._limits.checkpoint_hard_bytes
+        databases, hard_bytes = self._databases, self._limits.wal_hard_limit_bytes
         headroom_bytes, primary = hard_bytes // 3, databases.primary
-        has_room = primary is not None and primary.db.wal_bytes < headroom_bytes
+        has_capacity = primary is not None and primary.db.wal_bytes < headroom_bytes
         if not self._leadership.term:
-            has_room = has_room and databases.wal_bytes < hard_bytes + headroom_bytes
-        if not has_room:
-            databases.primary_room.clear()
-        elif not databases.primary_room.is_set():
-            databases.primary_room.set()
+            has_capacity = has_capacity and databases.wal_bytes < hard_bytes + headroom_bytes
+        if not has_capacity:
+            databases.primary_wal_capacity.clear()
+        elif not databases.primary_wal_capacity.is_set():
+            databases.primary_wal_capacity.set()
             self._may_apply.set()
-            self._leadership.pump()
+            self._leadership.run_held_batches()
 
-    def want(self) -> None:
+    def request_checkpoint(self) -> None:
         """Request a checkpoint regardless of the size of the WALs."""
-        self._wanted.set()
+        self._requested.set()
 
-    def space_is_short(self, is_short: bool, applied_by_all: int) -> None:
+    def update_space_pressure(self, is_short: bool, applied_by_all: int) -> None:
         """Record whether this member's disk is short of space. Cheap enough for every tick.
 
         While space is short, checkpoints are frequent, and the log retains for other members only
         the entries after ``applied_by_all``, the lowest applied index of all running members.
         """
         index = min(applied_by_all, self._applied.index)
-        self._changes.unneeded_up_to = index if is_short else 0
+        self._changes.low_space_trim_index = index if is_short else 0
         now_s = self._clock.now_s()
         if is_short and index > self._freed_index and now_s - self._freed_s >= _FREEING_INTERVAL_S:
             self._freed_index, self._freed_s = index, now_s
-            self._wanted.set()
+            self._requested.set()
 
-    async def room_to_apply(self) -> None:
+    async def wait_for_wal_capacity(self) -> None:
         """Wait until the virtual WALs may grow again, or until checkpoints lack disk space.
 
         On a full disk a follower keeps applying, so that it reaches entries that free space, such
         as a drop. ``has_memory_for`` limits its memory in that case.
         """
-        while not (self._databases.primary_room.is_set() or self.lacks_space):
+        while not (self._databases.primary_wal_capacity.is_set() or self.lacks_space):
             self._may_apply.clear()
             await self._may_apply.wait()
 
@@ -147,91 +147,97 @@ class Checkpointer:
         This only limits memory while checkpoints lack disk space. All WALs together may then hold
         twice the hard limit, and the primary database's WAL may always reach the hard limit.
         """
-        hard_bytes = self._limits.checkpoint_hard_bytes
+        hard_bytes = self._limits.wal_hard_limit_bytes
         if not self.lacks_space or self._databases.wal_bytes < 2 * hard_bytes:
             return True
-        return hosted is None or (hosted.machine.remembers and hosted.db.wal_bytes < hard_bytes)
+        return hosted is None or (
+            hosted.machine.has_derived_state and hosted.db.wal_bytes < hard_bytes
+        )
 
     async def run(self) -> None:
         """Run a round of checkpoints whenever one is requested, until cancelled."""
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
+            await self._requested.wait()
+            self._requested.clear()
             began_s = self._clock.now_s()
             try:
-                await self.now()
+                await self.checkpoint_all()
             except CopyRefused:
                 taken_s = self._clock.now_s() - began_s
-                await asyncio.sleep(min(max(SPACE_RETRY_S, _PAUSE_FACTOR * taken_s), _PAUSE_MAX_S))
-                self._wanted.set()
+                await asyncio.sleep(min(max(SPACE_RETRY_S, _PAUSE_FACTOR * taken_s), _MAX_PAUSE_S))
+                self._requested.set()
 
     @asynccontextmanager
-    async def still(self) -> AsyncIterator[None]:
+    async def exclusive(self) -> AsyncIterator[None]:
         """Hold ``lock``, so that no other task checkpoints or replaces the database files.
 
         This first waits for the start-up replay, because an interrupted checkpoint may have left
         pages in the files that are newer than their base. It waits without the lock, because the
         replay may need a snapshot to be installed.
         """
-        await self._changes.replay()
+        await self._changes.wait_for_replay()
         async with self.lock:
             yield
 
-    async def now(self) -> None:
+    async def checkpoint_all(self) -> None:
         """Checkpoint every database, up to at least the current applied index.
 
         Raises CopyRefused if any of them lacks disk space.
         """
         done: list[HostedDatabase] = []
         shortages: list[DiskFull] = []
-        while not await self._each(done, shortages):
+        while not await self._run_round(done, shortages):
             self._failures += 1
-            await asyncio.sleep(min(_RETRY_S * self._failures, _RETRY_MAX_S))
+            await asyncio.sleep(min(_RETRY_S * self._failures, _MAX_RETRY_S))
         self._failures = self._primary_repeats = 0
         self.lacks_space = bool(shortages)
         if shortages:
             self._may_apply.set()
             raise CopyRefused from shortages.pop()
 
-    async def _each(self, done: list[HostedDatabase], shortages: list[DiskFull]) -> bool:
+    async def _run_round(self, done: list[HostedDatabase], shortages: list[DiskFull]) -> bool:
         """Checkpoint each database that is not in ``done``; trim the log once all are done.
 
         Returns whether all are done. A database that lacks space counts as done, and its error is
         added to ``shortages``.
         """
-        async with self.still():
+        async with self.exclusive():
             index, complete = self._last_index, True
             self._repeat_primary_if_due(done)
             for hosted in list(self._databases.hosted):
-                if hosted in done or not (hosted.needs_checkpoint or hosted.machine.remembers):
-                    await hosted.rest()
+                if hosted in done or not (
+                    hosted.needs_checkpoint or hosted.machine.has_derived_state
+                ):
+                    await hosted.close_idle_connections()
                     continue
                 try:
-                    found = await self.checkpoint([hosted])
+                    new_base = await self.checkpoint([hosted])
                 except CorruptFile as error:
                     # Not covered: tested on real servers.
-                    if not self._databases.heals(error):  # pragma: no cover
+                    if not self._databases.try_repair(error):  # pragma: no cover
                         raise
                     done.append(hosted)  # its pages stay in the log for the replacement file
-                    hosted.db.put_aside()
+                    hosted.db.spill_wal_to_disk()
                     continue
                 except DiskFull as error:
                     done.append(hosted)
                     shortages.append(error)
                     continue
-                if found is None:
+                if new_base is None:
                     complete = False
                 else:
                     done.append(hosted)
-                    index = found
+                    index = new_base
             if complete:
                 self._last_index = index
-                if not shortages or self._databases.wal_bytes < self._limits.checkpoint_hard_bytes:
-                    self._room_again()
+                if not shortages or self._databases.wal_bytes < self._limits.wal_hard_limit_bytes:
+                    self._restore_wal_capacity()
                 # Trim under the lock, so that no snapshot is installed between base and manifest.
                 # Dropped databases count too: a replay needs their entries until their base moves.
                 try:
-                    await self._changes.trim(min([index, *map(_saved, self._databases.present)]))
+                    await self._changes.trim_log(
+                        min([index, *map(_max_trim_index, self._databases.with_open_files)])
+                    )
                 except DiskFull as error:
                     shortages.append(error)
             return complete
@@ -240,12 +246,12 @@ class Checkpointer:
         """Checkpoint the primary database again if readers of another one prolong the round."""
         primary = self._databases.primary
         if primary is not None and primary in done:
-            unsaved_bytes = primary.db.wal_bytes - primary.db.saved_bytes
-            if unsaved_bytes >= self._limits.checkpoint_soft_bytes:
+            unsaved_bytes = primary.db.wal_bytes - primary.db.checkpointed_wal_bytes
+            if unsaved_bytes >= self._limits.wal_soft_limit_bytes:
                 done.remove(primary)
                 self._primary_repeats += 1
 
-    async def completed_at(
+    async def checkpoint_until_complete(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
     ) -> int:
         """Retry ``checkpoint`` until it completes, and return the new base.
@@ -253,7 +259,7 @@ class Checkpointer:
         Tenants' queries can delay it by at most ``max_reader_age_s``. Raises CopyRefused if the
         disk is full.
         """
-        urgent_s = self._clock.now_s() + self._limits.reader_age_max_s
+        urgent_s = self._clock.now_s() + self._limits.max_reader_age_s
         try:
             index = await self.checkpoint(databases, drained=drained)
             while index is None:
@@ -266,15 +272,15 @@ class Checkpointer:
             self._is_urgent = False
         return index
 
-    def _chosen(self, databases: Sequence[HostedDatabase] | None) -> list[HostedDatabase]:
+    def _select(self, databases: Sequence[HostedDatabase] | None) -> list[HostedDatabase]:
         """Return those of ``databases`` that have not been dropped; all of them for None."""
         return [one for one in self._databases.hosted if databases is None or one in databases]
 
-    def _room_again(self) -> None:
-        self._databases.room.set()
-        self._databases.primary_room.set()
+    def _restore_wal_capacity(self) -> None:
+        self._databases.wal_capacity.set()
+        self._databases.primary_wal_capacity.set()
         self._may_apply.set()
-        self._leadership.pump()
+        self._leadership.run_held_batches()
 
     async def checkpoint(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
@@ -291,62 +297,64 @@ class Checkpointer:
         # This covers every frame that will be written (invariant "replay before SQL").
         await self._driver.store_commit(index)
         for run in runs:
-            await run.hosted.wake()
+            await run.hosted.open_connections()
         for run in runs:
-            run.start(self._clock, self._databases.confirm_base)
+            run.start(self._clock, self._databases.write_pending_base)
         complete = await self._finish_all(runs)
         if complete:
             await self._free_wals(runs)
-            self.completed += 1
+            self.completed_count += 1
             self._copied_bytes = 0
-            self._held_bytes = sum(one.db.saved_bytes for one in self._databases.hosted)
+            self._held_bytes = sum(one.db.checkpointed_wal_bytes for one in self._databases.hosted)
         everything = complete and databases is None
-        if everything or self._databases.wal_bytes < self._limits.checkpoint_hard_bytes:
-            self._room_again()
-        elif not self._databases.room.is_set():
-            self._update_primary_room()
+        if everything or self._databases.wal_bytes < self._limits.wal_hard_limit_bytes:
+            self._restore_wal_capacity()
+        elif not self._databases.wal_capacity.is_set():
+            self._update_primary_capacity()
         return index if complete else None
 
-    async def _free_wals(self, runs: list[_Run]) -> None:
+    async def _free_wals(self, runs: list[_DatabaseCheckpoint]) -> None:
         """Free the checkpointed pages. At the hard limit, interrupt readers of any age."""
-        crowded = self._databases.wal_bytes >= self._limits.checkpoint_hard_bytes
+        at_hard_limit = self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes
         for run in runs:
             await run.hosted.free_wal(
-                interrupt_after_s=0.0 if crowded else self._limits.reader_age_max_s,
-                insist=crowded,
+                interrupt_after_s=0.0 if at_hard_limit else self._limits.max_reader_age_s,
+                insist=at_hard_limit,
             )
 
-    async def _sample(self, chosen: Sequence[HostedDatabase] | None) -> tuple[int, list[_Run]]:
+    async def _sample(
+        self, chosen: Sequence[HostedDatabase] | None
+    ) -> tuple[int, list[_DatabaseCheckpoint]]:
         """Sample the new base, and each database's state, between two entries.
 
         See invariant "durable base".
         """
         async with self._applied.lock:
             index = self._applied.index
-            runs = [_Run(hosted, index) for hosted in self._chosen(chosen)]
+            runs = [_DatabaseCheckpoint(hosted, index) for hosted in self._select(chosen)]
         return index, [run for run in runs if run.hosted.needs_checkpoint]
 
     async def _drained_sample(
         self, chosen: Sequence[HostedDatabase] | None
-    ) -> tuple[int, list[_Run]]:
+    ) -> tuple[int, list[_DatabaseCheckpoint]]:
         """Like ``_sample``, but at a moment when no batch is executing or uncommitted.
 
         A database that is created meanwhile executes nothing before the sample, and one that is
         dropped is left out. Neither event restarts the wait, which could otherwise never end.
         """
         while True:
-            with self._leadership.gating_new_databases() as gates:
+            with self._leadership.pause_new_databases() as gates:
                 # The primary database has the most clients, so it is paused last.
-                for hosted in reversed(self._chosen(chosen)):
-                    gates.callback(self._leadership.close_gate(hosted))
-                    await self.drained(hosted)
+                for hosted in reversed(self._select(chosen)):
+                    gates.callback(self._leadership.pause_batches(hosted))
+                    await self.drain_database(hosted)
                 sample = await self._sample(chosen)
                 # Leadership may have been lost and regained meanwhile.
-                if not any(one.speculation or one.rolling_back for one in self._chosen(chosen)):
+                if not any(one.speculation or one.is_rolling_back for one in self._select(chosen)):
                     return sample
             await asyncio.sleep(_RETRY_S)
 
-    async def drained(self, hosted: HostedDatabase) -> None:
+    async def drain_database(self, hosted: HostedDatabase) -> None:
         """Wait until a database has no executing or uncommitted batch.
 
         A batch may need the acknowledgement of a member that is waiting for a snapshot, which in
@@ -356,29 +364,29 @@ class Checkpointer:
         timeout_s = self._driver.election_timeout_s
         pipeline = self._leadership.pipeline_of(hosted)
         if pipeline is not None:  # pragma: no branch - narrows the type
-            drained = pipeline.drained()
+            drained = pipeline.wait_drained()
             while not drained.done():
                 await asyncio.wait([drained], timeout=timeout_s)
                 if self.snapshot_wanted.is_set() and not drained.done():
-                    self._leadership.speculation_failed(hosted)
-        await hosted.rolled_back()
+                    self._leadership.roll_back_speculation(hosted)
+        await hosted.wait_for_rollback()
 
-    def dropped(self, hosted: HostedDatabase, index: int) -> None:
+    def on_database_dropped(self, hosted: HostedDatabase, index: int) -> None:
         """Close the database that was dropped at ``index``, as soon as its file is not in use."""
         self._tasks.spawn(self._discard_when_possible(hosted, index))
 
     async def _discard_when_possible(self, hosted: HostedDatabase, index: int) -> None:
-        await when_space_allows(partial(self._discard, hosted, index))
-        if self._changes.unneeded_up_to:
+        await retry_while_disk_full(partial(self._discard, hosted, index))
+        if self._changes.low_space_trim_index:
             self._freed_index = 0  # the log may have been retained for this database
 
     async def _discard(self, hosted: HostedDatabase, index: int) -> None:
         async with self.lock:  # a checkpoint or a snapshot may be using the file
-            await hosted.rolled_back()
+            await hosted.wait_for_rollback()
             await self._driver.store_commit(index)  # a replay must not stop before the drop
-            await self._databases.discard(hosted, index)
+            await self._databases.close_dropped(hosted, index)
 
-    async def _finish_all(self, runs: list[_Run]) -> bool:
+    async def _finish_all(self, runs: list[_DatabaseCheckpoint]) -> bool:
         complete, shortage = True, None
         for run in runs:
             try:
@@ -392,9 +400,9 @@ class Checkpointer:
     def _log_has_waited_too_long(self) -> bool:
         """Return whether etcd's writes during this round add up to the hard limit of the WALs."""
         limits = self._limits
-        return self._primary_repeats * limits.checkpoint_soft_bytes >= limits.checkpoint_hard_bytes
+        return self._primary_repeats * limits.wal_soft_limit_bytes >= limits.wal_hard_limit_bytes
 
-    async def _finish(self, run: _Run) -> bool:
+    async def _finish(self, run: _DatabaseCheckpoint) -> bool:
         assert run.future is not None
         try:
             # The shield keeps a cancellation from making the thread appear finished.
@@ -405,9 +413,9 @@ class Checkpointer:
         if not complete:
             # Readers hold old snapshots. Interrupt the oldest, and halve the allowed age after each
             # failure. At the hard limit, also interrupt reads that were interrupted before.
-            patience_s = self._limits.reader_age_max_s / (1 << min(self._failures, 16))
+            patience_s = self._limits.max_reader_age_s / (1 << min(self._failures, 16))
             # Not covered: stuck reader.
-            if self._databases.wal_bytes >= self._limits.checkpoint_hard_bytes:  # pragma: no cover
+            if self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes:  # pragma: no cover
                 patience_s = 0.0
             elif self._is_urgent or self._log_has_waited_too_long():
                 run.hosted.suspend_tenant_reads()
@@ -417,21 +425,23 @@ class Checkpointer:
         return True
 
 
-def _saved(hosted: HostedDatabase) -> int:
+def _max_trim_index(hosted: HostedDatabase) -> int:
     """Return the highest index up to which this database allows the log to be trimmed."""
-    return hosted.needs_log_from - 1
+    return hosted.first_needed_log_index - 1
 
 
-class _Run:
+class _DatabaseCheckpoint:
     """The checkpoint of one database. Create it between two entries: that fixes its new base."""
 
     def __init__(self, hosted: HostedDatabase, index: int) -> None:
         self.hosted = hosted
-        self.base = BaseIndex(index, hosted.last_frames, hosted.last_note)  # valid once complete
+        self.base = BaseIndex(
+            index, hosted.last_write_index, hosted.last_metadata
+        )  # valid once complete
         self.taken_s = 0.0  # set when the checkpoint ends
         self.future: asyncio.Future[CheckpointResult] | None = None
-        self._hold = hosted.db.hold()
-        hosted.unfinished_at_base = list(hosted.unfinished or ())
+        self._hold = hosted.db.pin_committed()
+        hosted.partial_indexes_at_base = list(hosted.partial_indexes or ())
 
     def start(self, clock: Clock, confirm_base: Callable[[HostedDatabase], None]) -> None:
         """Queue the checkpoint on the database's checkpoint thread.
@@ -443,13 +453,13 @@ class _Run:
         def job() -> CheckpointResult:
             began_s = clock.now_s()
             confirm_base(hosted)
-            save = partial(hosted.undo.save, hosted.recorded)
+            save = partial(hosted.undo_file.save, hosted.durable_base_index)
             result = hosted.db.checkpoint(end=self._hold.position, save=save)
             if result.complete:
-                hosted.store_sums(self.base)  # done here because the caller may be cancelled
+                hosted.store_checksums(self.base)  # done here because the caller may be cancelled
             self.taken_s = clock.now_s() - began_s
             return result
 
-        self.future = self.hosted.checkpointer.run(job)
+        self.future = self.hosted.checkpoint_worker.run(job)
         # Retrieve the exception, because the caller may be cancelled or may fail on another run.
         self.future.add_done_callback(lambda done: done.cancelled() or done.exception())

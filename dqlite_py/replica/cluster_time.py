@@ -15,17 +15,17 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.env import ReplicaEnv
 
-TOLERANCE_S: Final = 1.0
+CLOCK_TOLERANCE_S: Final = 1.0
 """Clocks agree if they differ by at most this much."""
 
-_READING_AGE_MAX_S: Final = 5.0  # older readings of a peer's clock are ignored
+_MAX_READING_AGE_S: Final = 5.0  # older readings of a peer's clock are ignored
 _VOTE_VALID_S: Final = 0.1
 _OWN_JUMP_S: Final = 0.001  # a larger jump of the local wall clock invalidates the cached vote
 _OWN_ATTEMPTS: Final = 3
 _WARN_AFTER_S: Final = 10.0
 
 
-class Reading(NamedTuple):
+class ClusterTimeReading(NamedTuple):
     """The cluster time at one moment.
 
     Attributes:
@@ -39,11 +39,11 @@ class Reading(NamedTuple):
 
     unix_s: float
     is_reliable: bool
-    steps: int
+    clock_steps: int
     problem: str
 
 
-class Offset(NamedTuple):
+class ClockOffset(NamedTuple):
     """A voter's wall clock minus the local monotonic clock, accurate to ``error_s`` either way."""
 
     seconds: float
@@ -51,7 +51,7 @@ class Offset(NamedTuple):
     name: str
 
 
-def agreed_offset_s(offsets: Sequence[Offset], voters: int) -> float | None:
+def majority_clock_offset_s(offsets: Sequence[ClockOffset], voters: int) -> float | None:
     """Return the median of the largest group of clocks that agree; None unless it is a majority.
 
     Of two groups of one size, the one with the smaller spread wins.
@@ -64,7 +64,7 @@ def agreed_offset_s(offsets: Sequence[Offset], voters: int) -> float | None:
             offset.seconds
             for offset in offsets
             if offset.seconds + offset.error_s >= edge_s
-            and offset.seconds - offset.error_s <= edge_s + TOLERANCE_S
+            and offset.seconds - offset.error_s <= edge_s + CLOCK_TOLERANCE_S
         )
         if len(group) > len(best) or (
             len(group) == len(best) and group[-1] - group[0] < best[-1] - best[0]
@@ -88,7 +88,7 @@ class ClusterTime:
         self._clock = env.clock
         self._history = env.history
         self._transport = transport
-        self._warn = env.warn
+        self._warn = env.log_warning
         self._own_s = 0.0  # offset of the local wall clock at the last vote
         self._agreed_s: float | None = None  # the last reliable offset
         self._valid_until_s = -math.inf
@@ -96,7 +96,7 @@ class ClusterTime:
         self._disagreeing_since_s: float | None = None
         self._has_warned = False
 
-    def read(self) -> Reading:
+    def read(self) -> ClusterTimeReading:
         """Return the cluster time now."""
         now_s = self._clock.now_s()
         if (
@@ -104,21 +104,21 @@ class ClusterTime:
             and abs(self._clock.wall_s() - now_s - self._own_s) <= _OWN_JUMP_S
         ):
             assert self._agreed_s is not None
-            return Reading(now_s + self._agreed_s, True, self._steps, "")
+            return ClusterTimeReading(now_s + self._agreed_s, True, self._steps, "")
         return self._vote()
 
-    def _vote(self) -> Reading:
+    def _vote(self) -> ClusterTimeReading:
         now_s, self._own_s = self._read_own_clock()
         voters = self._voters()
         offsets = {voter.id: self._offset_of(voter, now_s) for voter in voters}
         known = [offset for offset in offsets.values() if offset is not None]
-        agreed_s = agreed_offset_s(known, len(voters))
+        agreed_s = majority_clock_offset_s(known, len(voters))
         disagree = agreed_s is None and 2 * len(known) > len(voters)
         if not disagree:
             self._disagreeing_since_s, self._has_warned = None, False
         if agreed_s is not None:
             self._accept(agreed_s, now_s)
-            return Reading(now_s + agreed_s, True, self._steps, "")
+            return ClusterTimeReading(now_s + agreed_s, True, self._steps, "")
         self._valid_until_s = -math.inf
         if disagree:
             problem = _describe_disagreement(known, self._own_s)
@@ -126,10 +126,10 @@ class ClusterTime:
         else:
             problem = _describe_missing([one for one in voters if offsets[one.id] is None])
         fallback_s = self._own_s if self._agreed_s is None else self._agreed_s
-        return Reading(now_s + fallback_s, False, self._steps, problem)
+        return ClusterTimeReading(now_s + fallback_s, False, self._steps, problem)
 
     def _accept(self, agreed_s: float, now_s: float) -> None:
-        if self._agreed_s is not None and abs(agreed_s - self._agreed_s) > TOLERANCE_S:
+        if self._agreed_s is not None and abs(agreed_s - self._agreed_s) > CLOCK_TOLERANCE_S:
             self._steps += 1
             self._warn("the cluster time jumped", {"by_s": round(agreed_s - self._agreed_s, 3)})
         self._agreed_s, self._valid_until_s = agreed_s, now_s + _VOTE_VALID_S
@@ -154,36 +154,36 @@ class ClusterTime:
 
     def _voters(self) -> list[Member]:
         """Return the voters, except those whose version is known to send no clock readings."""
-        introductions = self._transport.introductions()
+        introductions = self._transport.peer_infos()
         older = {
             peer
-            for peer, said in introductions.items()
-            if said.version < FeatureVersion.WALL_CLOCKS
+            for peer, introduction in introductions.items()
+            if introduction.protocol_version < FeatureVersion.WALL_CLOCKS
         }
         members = self._history.latest.catalog.members
         return [member for member in members if not member.is_learner and member.id not in older]
 
-    def _offset_of(self, voter: Member, now_s: float) -> Offset | None:
+    def _offset_of(self, voter: Member, now_s: float) -> ClockOffset | None:
         """Return a voter's offset; None if there is no recent and precise reading of its clock."""
         if voter.id == self._member_id:
-            return Offset(self._own_s, 0.0, _name_of(voter))
+            return ClockOffset(self._own_s, 0.0, _name_of(voter))
         clock = self._transport.wall_clock(voter.id)
-        if clock is None or now_s - clock.measured_s > _READING_AGE_MAX_S:
+        if clock is None or now_s - clock.measured_at_s > _MAX_READING_AGE_S:
             return None
-        error_s = (clock.highest_s - clock.lowest_s) / 2
-        if error_s > TOLERANCE_S / 2:
+        error_s = (clock.max_offset_s - clock.min_offset_s) / 2
+        if error_s > CLOCK_TOLERANCE_S / 2:
             return None
-        return Offset(clock.lowest_s + error_s, error_s, _name_of(voter))
+        return ClockOffset(clock.min_offset_s + error_s, error_s, _name_of(voter))
 
 
 def _name_of(member: Member) -> str:
     return member.name or f"{member.id:x}"
 
 
-def _describe_disagreement(offsets: Sequence[Offset], own_s: float) -> str:
+def _describe_disagreement(offsets: Sequence[ClockOffset], own_s: float) -> str:
     clocks = ", ".join(f"{offset.name} {offset.seconds - own_s:+.1f} s" for offset in offsets)
     return (
-        f"No majority of the voters' clocks agree within {TOLERANCE_S:g} s (relative to this "
+        f"No majority of the voters' clocks agree within {CLOCK_TOLERANCE_S:g} s (relative to this "
         f"member: {clocks}). Synchronize the clocks, for example with NTP."
     )
 

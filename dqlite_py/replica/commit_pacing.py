@@ -7,11 +7,11 @@ import math
 from collections.abc import Callable, Sequence
 
 from dqlite_py.raft import Message
-from dqlite_py.replica.driver_ports import Applies
+from dqlite_py.replica.driver_ports import ApplierPort
 from dqlite_py.replica.read_index import AppliedIndex
 
 
-class CommitNews:
+class CommitNotifier:
     """Decides when the leader sends followers a commit index that no append has carried.
 
     Every append carries the commit index, so under steady load separate notifications would only
@@ -21,15 +21,15 @@ class CommitNews:
     it.
     """
 
-    def __init__(self, tell: Callable[[], None], delay_s: float) -> None:
+    def __init__(self, notify: Callable[[], None], delay_s: float) -> None:
         """``notify`` sends the current commit index to the followers that lack it."""
-        self._tell = tell
+        self._notify = notify
         self._delay_s = delay_s
         self._last_s = -math.inf  # when a notification was last scheduled
         self._due_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    def untold(self) -> None:
+    def schedule_notification(self) -> None:
         """Notify followers of a new commit index: now if the leader was idle, else later."""
         if self._due_s is not None:
             return
@@ -37,13 +37,13 @@ class CommitNews:
         now_s = loop.time()
         before_s, self._last_s = self._last_s, now_s
         if now_s - before_s > self._delay_s:
-            self._tell()
+            self._notify()
             return
         self._due_s = now_s + self._delay_s
         if self._timer is None:
             self._timer = loop.call_at(self._due_s, self._fire)
 
-    def told(self) -> None:
+    def cancel_notification(self) -> None:
         """Cancel the pending notification, because the commit index has been sent."""
         self._due_s = None
 
@@ -63,10 +63,10 @@ class CommitNews:
             self._timer = loop.call_at(self._due_s, self._fire)
         elif self._due_s is not None:
             self._due_s = None
-            self._tell()
+            self._notify()
 
 
-class ApplyPace:
+class ApplyBatcher:
     """Collects committed entries on a follower for a short time, to apply several at once.
 
     Applying one small entry costs nearly as much as applying several. Under steady load each append
@@ -74,29 +74,29 @@ class ApplyPace:
     are flushed as soon as any task waits for the applied index.
     """
 
-    applier: Applies
+    applier: ApplierPort
     """Receives the committed entries, in order and at most ``delay_s`` late."""
 
     def __init__(self, applied: AppliedIndex, delay_s: float) -> None:
         self._applied = applied
         self._delay_s = delay_s
-        self._held: list[Message] = []
+        self._pending: list[Message] = []
         self._timer: asyncio.TimerHandle | None = None
-        applied.hurry = self.now
+        applied.on_new_waiter = self.flush
 
-    def hand_over(self, messages: Sequence[Message], *, more_comes: bool) -> None:
+    def add(self, messages: Sequence[Message], *, more_expected: bool) -> None:
         """Add committed entries. Flush them unless more are expected and no task is waiting."""
-        self._held += messages
-        if not more_comes or self._applied.awaited:
-            self.now()
-        elif self._held and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._delay_s, self.now)
+        self._pending += messages
+        if not more_expected or self._applied.has_waiters:
+            self.flush()
+        elif self._pending and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self._delay_s, self.flush)
 
-    def now(self) -> None:
+    def flush(self) -> None:
         """Submit all pending entries to the applier."""
         self.stop()
-        held, self._held = self._held, []
-        for message in held:
+        pending, self._pending = self._pending, []
+        for message in pending:
             self.applier.submit(message)
 
     def stop(self) -> None:

@@ -16,13 +16,13 @@ from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.records import dataclass
 
 if TYPE_CHECKING:
-    from dqlite_py.peers.contract import CallAnswer
+    from dqlite_py.peers.contract import PeerCallResult
 
 
 T = TypeVar("T")
 
 
-class Session(Protocol):
+class SqlConnection(Protocol):
     """The methods of a SQLite connection that state machines and queries may use.
 
     An ``apsw.Connection`` implements this protocol.
@@ -37,7 +37,7 @@ class Session(Protocol):
         """Execute a statement that returns no rows once for each set of bindings."""
 
 
-class Command(Protocol):
+class ReplicatedCommand(Protocol):
     """The properties of a write command that the replica needs; the rest is opaque to it."""
 
     @property
@@ -45,11 +45,11 @@ class Command(Protocol):
         """The serialized size of the command, which counts against queue and batch limits."""
 
     @property
-    def leader_bound(self) -> bool:
+    def is_leader_bound(self) -> bool:
         """Whether the command is valid only under the current leader and must not be forwarded."""
 
     @property
-    def is_step(self) -> bool:
+    def is_maintenance_step(self) -> bool:
         """Whether the command is one step of a long maintenance job, such as a compaction.
 
         Each such step gets its own log entry.
@@ -60,7 +60,7 @@ class WriteIntent(Protocol):
     """Describes a database's running transaction to its ``WriteBudget``. Writer thread only."""
 
     @property
-    def is_limited(self) -> bool:
+    def is_subject_to_budget(self) -> bool:
         """Whether the budget may refuse the transaction; False while the state machine opens."""
 
     @property
@@ -68,24 +68,24 @@ class WriteIntent(Protocol):
         """Whether the transaction has only deleted data so far, and may use more of a full disk."""
 
     @property
-    def hidden_bytes(self) -> int:
+    def quota_exempt_bytes(self) -> int:
         """An upper bound for the transaction's growth that does not count against the quota."""
 
     def reset(self) -> None:
         """Clear the state at the start of a new transaction."""
 
 
-class Machine(Protocol):
+class StateMachine(Protocol):
     """The state machine that is stored in one database.
 
     Methods marked (writer) run only on the leader, on the database's writer thread, inside a
     transaction. Methods marked (loop) run on the event loop.
     """
 
-    refuses_first: bool
+    validates_before_writing: bool
     """Whether ``execute`` changes only rows, and raises any refusal before it changes one."""
 
-    remembers: bool
+    has_derived_state: bool
     """Whether the state machine keeps state in memory that is derived from its tables.
 
     If so, its database is always open for SQL, and ``reload_state`` rebuilds it. Otherwise the
@@ -93,24 +93,24 @@ class Machine(Protocol):
     """
 
     @property
-    def intent(self) -> WriteIntent | None:
+    def write_intent(self) -> WriteIntent | None:
         """The description of the running transaction; None if no space limit or quota applies."""
 
     @property
-    def placed(self) -> Callable[[Sequence[Any], int, bool], None] | None:
+    def on_results(self) -> Callable[[Sequence[Any], int, bool], None] | None:
         """(loop) An optional callback that receives the results of each executed batch.
 
         Its arguments are the results, including refusals; the index of the last entry that they
         depend on; and whether that entry is the batch's own.
         """
 
-    def is_quick(self, command: Any) -> bool:
+    def can_run_inline(self, command: Any) -> bool:
         """(loop) Return whether ``command`` takes well under a millisecond at any database size.
 
         Such a command may be executed inline on the event loop.
         """
 
-    def open(self, session: Session, newest: bytes = b"") -> None:
+    def open(self, session: SqlConnection, newest: bytes = b"") -> None:
         """(writer) Create the schema if it is missing, and load counters from SQLite.
 
         ``newest`` is the metadata of the last entry that changed the database, or empty if that is
@@ -118,26 +118,26 @@ class Machine(Protocol):
         after every rollback.
         """
 
-    def execute(self, session: Session, command: Any) -> Any:
+    def execute(self, session: SqlConnection, command: Any) -> Any:
         """(writer) Execute one command inside its savepoint and return its result.
 
         Raise ``RequestRefused`` for a definite refusal: the savepoint is then rolled back, and the
         client receives the error. The method must not commit, roll back, or leave a savepoint open.
         """
 
-    def mark(self) -> Any:
+    def save_counters(self) -> Any:
         """(writer) Return the in-memory counters, so that a savepoint rollback can restore them."""
 
-    def restore(self, mark: Any) -> None:
+    def restore_counters(self, mark: Any) -> None:
         """(writer) Restore the counters from ``save_counters``, together with ROLLBACK TO."""
 
-    def note(self) -> bytes:
+    def entry_metadata(self) -> bytes:
         """(writer) Return up to 1 KiB of metadata about this batch, to be stored in its log entry.
 
         Every member passes the metadata to ``before_apply`` and ``on_applied``.
         """
 
-    def applied(self, index: int, note: bytes) -> None:
+    def on_applied(self, index: int, note: bytes) -> None:
         """(loop) Handle the committed entry at ``index``, whose pages local readers can now see.
 
         Called in log order on every member, including the leader. It must be fast and must not
@@ -151,17 +151,17 @@ class Machine(Protocol):
         not called on the leader that executed the entry, where the pages are already visible.
         """
 
-    def reloaded(self, session: Session) -> None:
+    def reload_state(self, session: SqlConnection) -> None:
         """(loop) Rebuild in-memory state after the start-up replay or a snapshot installation."""
 
-    def quota_changed(self, quota_bytes: int) -> None:
+    def set_quota(self, quota_bytes: int) -> None:
         """(loop) Set the database's size quota in bytes; 0 means no quota."""
 
 
-class RoutedMachine(Machine, Protocol):
+class PrimaryStateMachine(StateMachine, Protocol):
     """The state machine of the primary database, whose commands any member accepts and forwards."""
 
-    def disks_full(self, member_ids: frozenset[int]) -> None:
+    def set_full_members(self, member_ids: frozenset[int]) -> None:
         """(loop) Set the members that lack disk space. While there are any, refuse to add data."""
 
     def encode_command(self, command: Any) -> bytes:
@@ -194,17 +194,17 @@ class Member:
     client_urls: tuple[str, ...]
     is_learner: bool
     stays_learner: bool = False
-    let_in: bool = False
+    is_self_joined: bool = False
     is_witness: bool = False
 
     def __post_init__(self) -> None:
         if not self.is_learner:
             object.__setattr__(self, "stays_learner", False)
-            object.__setattr__(self, "let_in", False)
+            object.__setattr__(self, "is_self_joined", False)
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class ReplicaStatus:
     """This replica's Raft state and the size of its primary database at one moment."""
 
     member_id: int
@@ -218,7 +218,7 @@ class Status:
     db_size_bytes: int
     db_size_in_use_bytes: int
     # On a leader: whether the witness retains every entry that a server lacks; None if unknown.
-    witness_covers: bool | None = True
+    witness_covers_servers: bool | None = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +228,7 @@ class DatabaseStatus:
     name: str
     size_bytes: int
     quota_bytes: int  # 0 means no quota
-    newest_frames: int  # the newest committed entry that changed the database
+    last_write_index: int  # the newest committed entry that changed the database
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +240,7 @@ class DatabaseCopy:
     sha256: bytes
     read: Callable[[int], Awaitable[bytes]]  # returns the chunk at an offset
     close: Callable[[], None]  # deletes the file in the background
-    last_frames: int = 0  # the newest entry whose pages are in the copy
+    last_write_index: int = 0  # the newest entry whose pages are in the copy
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the contents of the copy in order, one chunk at a time.
@@ -270,13 +270,13 @@ class LeadershipListener(Protocol):
         """Stop leader-only work: this member has lost its leadership, or may have."""
 
 
-class Calls(Protocol):
+class CallRouter(Protocol):
     """Registers and serves peer calls on this member, and sends calls to the leader."""
 
     def register(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Register ``handler`` for the peer call named ``method``."""
 
-    def serve(self, method: str, payload: bytes) -> CallAnswer:
+    def serve(self, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. The transport awaits the returned value."""
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
@@ -322,16 +322,16 @@ class ReplicaPort(Protocol):
     def db_size_bytes(self) -> int:
         """The local size of the primary database, including free pages; 0 until it is open."""
 
-    def status(self) -> Status:
+    def status(self) -> ReplicaStatus:
         """Return this member's current Raft state and database size."""
 
-    def peer_protocol(self) -> int:
+    def common_protocol_version(self) -> int:
         """Return the highest version of the peer protocol that all members support."""
 
     def members(self) -> list[Member]:
         """Return the applied member list, ordered by id."""
 
-    def members_before(self, version: int) -> list[Member]:
+    def members_older_than(self, version: int) -> list[Member]:
         """Return the other members that are not known to support this peer protocol version."""
 
     def write(self, command: Any) -> Awaitable[Any]:
@@ -342,24 +342,24 @@ class ReplicaPort(Protocol):
         that may have taken effect is never retried.
         """
 
-    def barrier(self) -> Awaitable[None]:
+    def read_barrier(self) -> Awaitable[None]:
         """Wait until all writes acknowledged before this call are visible to local readers.
 
         This is ReadIndex, from section 6.4 of the Raft dissertation. Raises NoLeader, LeaderChanged
         or RequestTimeout.
         """
 
-    async def read(self, query: Callable[[Session], T]) -> T:
+    async def read(self, query: Callable[[SqlConnection], T]) -> T:
         """Run ``query`` on the primary database, in one read transaction on a reader thread.
 
         On a leader, the query may see uncommitted writes. It is retried after an interruption, so
         it must have no side effects.
         """
 
-    def read_now(self, query: Callable[[Session], T]) -> T:
+    def read_inline(self, query: Callable[[SqlConnection], T]) -> T:
         """Like ``read``, but on the event loop. Use it only for queries that touch few rows."""
 
-    async def read_gated(self, query: Callable[[Session], T]) -> T:
+    async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
         """Like ``read``, but return only when all data that ``query`` saw is committed."""
 
     async def require_space(self, size_bytes: int) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from dataclasses import field
 
-from dqlite_py.metrics.durations import LONG_SECONDS, Histogram
+from dqlite_py.metrics.durations import LONG_DURATION_BUCKETS_S, Histogram
 from dqlite_py.records import dataclass
 
 
 def _by_member() -> defaultdict[int, Histogram]:
-    return defaultdict(lambda: Histogram(LONG_SECONDS))
+    return defaultdict(lambda: Histogram(LONG_DURATION_BUCKETS_S))
 
 
 @dataclass(slots=True)
@@ -25,15 +25,15 @@ class ReplicaCounters:
     # This and the next three fields are keyed by the receiving member.
     snapshots_sending: Counter[int] = field(default_factory=Counter)
     snapshots_sent: Counter[int] = field(default_factory=Counter)
-    snapshots_not_sent: Counter[int] = field(default_factory=Counter)
+    snapshots_failed: Counter[int] = field(default_factory=Counter)
     snapshot_send_s: defaultdict[int, Histogram] = field(default_factory=_by_member)
     # This and the next field are keyed by the sending member.
     snapshots_received: Counter[int] = field(default_factory=Counter)
     snapshot_receive_s: defaultdict[int, Histogram] = field(default_factory=_by_member)
     snapshot_fsync_s: Histogram = field(default_factory=Histogram)  # per received file
     snapshot_save_s: Histogram = field(default_factory=Histogram)  # per received snapshot
-    installing: bool = False
+    is_installing_snapshot: bool = False
     pages_checked: int = 0  # by the background scrubber
-    checked_wall_s: float = 0.0  # when the last full scrub ended; 0 if none has
+    last_scrub_unix_s: float = 0.0  # when the last full scrub ended; 0 if none has
     damaged_pages: int = 0  # found by any read or by the scrubber
-    healed_databases: int = 0  # files replaced by another member's copy
+    repaired_databases: int = 0  # files replaced by another member's copy

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, disk_failure
+from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, classify_disk_error
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.datadir import (
@@ -26,33 +26,33 @@ from dqlite_py.journal.datadir import (
     TEMPORARY_DIRECTORY,
     DataDir,
 )
-from dqlite_py.journal.reserve import Reserve
-from dqlite_py.journal.sums_file import SumsFile
+from dqlite_py.journal.reserve import DiskReserve
+from dqlite_py.journal.sums_file import ChecksumFile
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import PRIMARY, Catalog, DatabaseRecord
-from dqlite_py.replica.contract import Machine
-from dqlite_py.replica.entries import CreateEntry
-from dqlite_py.replica.full_disk import when_space_allows
+from dqlite_py.replica.catalog import PRIMARY_DATABASE, Catalog, DatabaseRecord
+from dqlite_py.replica.contract import StateMachine
+from dqlite_py.replica.entries import CreateDatabaseEntry
+from dqlite_py.replica.full_disk import retry_while_disk_full
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.space import require_journal_room, require_room
-from dqlite_py.replica.unfinished import ReceivedParts, parts_record
-from dqlite_py.seams import Clock, Disk, Worker, Workers
-from dqlite_py.sqlite.checkpoint import opener_with_reserve
+from dqlite_py.replica.space import require_journal_space, require_temporary_space
+from dqlite_py.replica.unfinished import SnapshotPartsFile, parts_file_record
+from dqlite_py.seams import Clock, Disk, Worker, WorkerFactory
+from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
-from dqlite_py.vfs.overflow import Overflow
-from dqlite_py.vfs.sums import ImageSums, PageSums, page_sum
+from dqlite_py.vfs.overflow import WalOverflow
+from dqlite_py.vfs.sums import PageChecksums, StreamingChecksums, page_checksum
 
 T = TypeVar("T")
 
 # In the data directory; what a crash leaves there goes at the next start.
-_KEPT_MAX = 3  # kept for inspection in the directory of damaged files
-_NEXT = "-next"  # marks a file that is about to replace another
+_MAX_DAMAGED_FILES = 3  # kept for inspection in the directory of damaged files
+_NEXT_SUFFIX = "-next"  # marks a file that is about to replace another
 # There may be hundreds of databases.
 _SMALL_CACHES = {"writer_cache_kib": 2048, "reader_cache_kib": 512}
-_PART_ROOM_BYTES = 4 << 20  # free space needed to write overflow files again
+_MIN_OVERFLOW_SPACE_BYTES = 4 << 20  # free space needed to write overflow files again
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +61,9 @@ class DatabaseSeams:
 
     disk: Disk  # holds base files and copies of database files
     file_disk: Disk  # holds SQLite's files; differs from ``disk`` only in simulations
-    workers: Workers
+    workers: WorkerFactory
     clock: Clock
-    machine_for: Callable[[DatabaseRecord], Machine]
+    machine_for: Callable[[DatabaseRecord], StateMachine]
     warn: Callable[[str, dict[str, Any]], None]
     open_main_file: Callable[..., Any] | None = None
 
@@ -77,7 +77,7 @@ class DatabaseSet:
         paths: DataDir,
         files: Worker,
         limits: ReplicaLimits,
-        reserve: Reserve,
+        reserve: DiskReserve,
     ) -> None:
         """``files`` is the worker thread for small durable file operations."""
         self._overflow_disk = seams.disk  # temporary files must not use the reserve
@@ -85,51 +85,53 @@ class DatabaseSet:
             seams,
             disk=reserve.disk,
             file_disk=reserve.disk if seams.file_disk is seams.disk else seams.file_disk,
-            open_main_file=opener_with_reserve(seams.open_main_file, reserve.release),
+            open_main_file=opener_retrying_on_disk_full(
+                seams.open_main_file, reserve.release_ballast
+            ),
         )
         # Bases that are not yet written for lack of space. Used by the checkpoint threads.
-        self._unconfirmed: WeakKeyDictionary[HostedDatabase, BaseIndex] = WeakKeyDictionary()
+        self._pending_bases: WeakKeyDictionary[HostedDatabase, BaseIndex] = WeakKeyDictionary()
         self._paths = paths
         self._files = files
         self._limits = limits
         self.generation = 0
-        self.waiting_for_space = 0  # the applier may be blocked by one of them
+        self.operations_waiting_for_space = 0  # the applier may be blocked by one of them
         # See ``FileRepairer.try_repair``.
-        self.heals: Callable[[CorruptFile], bool] = lambda _: False
+        self.try_repair: Callable[[CorruptFile], bool] = lambda _: False
         self.primary: HostedDatabase | None = None  # set once it is open for SQL
         self.primary_open = asyncio.Event()
-        self.room = asyncio.Event()  # set while the virtual WALs are below the hard limit
-        self.room.set()
+        self.wal_capacity = asyncio.Event()  # set while the virtual WALs are below the hard limit
+        self.wal_capacity.set()
         # Stays set beyond the hard limit until etcd's writes have used up their headroom.
-        self.primary_room = asyncio.Event()
-        self.primary_room.set()
+        self.primary_wal_capacity = asyncio.Event()
+        self.primary_wal_capacity.set()
         self.hosted: list[HostedDatabase] = []
-        self._filled: dict[int, HostedDatabase] = {}  # by creation index
-        self._leaving: list[HostedDatabase] = []  # dropped, but not closed yet
-        self._emptied: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
+        self._nonempty_wals: dict[int, HostedDatabase] = {}  # by creation index
+        self._dropped: list[HostedDatabase] = []  # dropped, but not closed yet
+        self._truncated: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
 
-    def named(self, name: str) -> HostedDatabase | None:
+    def find_by_name(self, name: str) -> HostedDatabase | None:
         """Return the database called ``name``, or None."""
         for hosted in self.hosted:
             if hosted.record.name == name:
                 return hosted
         return None
 
-    def created_at(self, index: int) -> HostedDatabase | None:
+    def find_by_creation_index(self, index: int) -> HostedDatabase | None:
         """Return the database that the entry at ``index`` created, or None if it was dropped."""
         for hosted in self.hosted:  # the primary database comes first and usually matches
             if hosted.record.creation_index == index:
                 return hosted
         return None
 
-    def with_file(self, path: str) -> HostedDatabase | None:
+    def find_by_path(self, path: str) -> HostedDatabase | None:
         """Return the database whose file is, or should be, at ``path``; None if there is none."""
-        for hosted in self.present:
+        for hosted in self.with_open_files:
             if path in (hosted.db.path, self.file_path(self.generation, hosted.record)):
                 return hosted
         return None
 
-    def directory(self, generation: int) -> str:
+    def generation_directory(self, generation: int) -> str:
         """Return the directory of one generation's database files."""
         return self._paths.generation_path(generation)
 
@@ -142,48 +144,48 @@ class DatabaseSet:
         """Return the path of a database's file."""
         return self._paths.database_path(generation, record.file_name)
 
-    def base_path(self, generation: int, record: DatabaseRecord) -> str:
+    def base_file_path(self, generation: int, record: DatabaseRecord) -> str:
         """Return the path of a database's base file."""
-        return self._paths.base_path(generation, record.file_name)
+        return self._paths.base_index_path(generation, record.file_name)
 
-    def sums_file(self, generation: int, record: DatabaseRecord) -> SumsFile:
+    def checksum_file(self, generation: int, record: DatabaseRecord) -> ChecksumFile:
         """Return the file that stores the checksums of a database's pages."""
-        path = self._paths.sums_path(generation, record.file_name)
-        return SumsFile(self._seams.disk, path)
+        path = self._paths.checksums_path(generation, record.file_name)
+        return ChecksumFile(self._seams.disk, path)
 
-    async def _when_space_allows(self, job: Callable[[], T]) -> T:
+    async def _run_when_space_allows(self, job: Callable[[], T]) -> T:
         with suppress(DiskFull):
             return await self._files.run(job)
-        self.waiting_for_space += 1
+        self.operations_waiting_for_space += 1
         try:
-            return await when_space_allows(partial(self._files.run, job))
+            return await retry_while_disk_full(partial(self._files.run, job))
         finally:
-            self.waiting_for_space -= 1
+            self.operations_waiting_for_space -= 1
 
-    async def room_for_parts(self) -> None:
+    async def wait_for_overflow_space(self) -> None:
         """Wait while the disk is full and the virtual WALs hold twice their hard limit.
 
         Pages that do not fit in an overflow file stay in memory, so this wait limits memory use.
         """
 
         def require_space() -> None:
-            if self._overflow_disk.free_bytes(self._paths.path) < _PART_ROOM_BYTES:
+            if self._overflow_disk.free_bytes(self._paths.path) < _MIN_OVERFLOW_SPACE_BYTES:
                 raise DiskFull(path=self._paths.path, detail="no space for a large transaction")
 
-        if self.wal_bytes >= 2 * self._limits.checkpoint_hard_bytes:
-            await self._when_space_allows(require_space)
+        if self.wal_bytes >= 2 * self._limits.wal_hard_limit_bytes:
+            await self._run_when_space_allows(require_space)
 
     def _undo_file(self, record: DatabaseRecord) -> UndoFile:
         path = self._paths.undo_path(self.generation, record.file_name)
         return UndoFile(self._seams.disk, path, record.page_size)
 
-    def _forget_sums(self, record: DatabaseRecord) -> None:
+    def _remove_checksums(self, record: DatabaseRecord) -> None:
         """Durably delete the checksums of a database file that has been replaced."""
-        self.sums_file(self.generation, record).remove()
-        self._seams.disk.sync_dir(self.directory(self.generation))
+        self.checksum_file(self.generation, record).remove()
+        self._seams.disk.sync_dir(self.generation_directory(self.generation))
 
     async def open_existing(
-        self, record: DatabaseRecord, *, has_company: bool = False
+        self, record: DatabaseRecord, *, has_other_servers: bool = False
     ) -> HostedDatabase:
         """Open an existing database file for replay, and add the database to the set.
 
@@ -192,59 +194,61 @@ class DatabaseSet:
         error: the database is hosted on a placeholder, and runs no SQL until the file is repaired.
         """
         path = self.file_path(self.generation, record)
-        base_path = self.base_path(self.generation, record)
+        base_path = self.base_file_path(self.generation, record)
         disk = self._seams.file_disk
 
         def job() -> tuple[BaseIndex | None, bool]:
-            if disk.exists(path + _NEXT):  # a crash interrupted the replacement of the file
+            if disk.exists(path + _NEXT_SUFFIX):  # a crash interrupted the replacement of the file
                 if disk.exists(path):
-                    disk.unlink(path + _NEXT)  # or a later start could mistake it for a lost file
+                    disk.unlink(
+                        path + _NEXT_SUFFIX
+                    )  # or a later start could mistake it for a lost file
                 else:
-                    own = base_index.load(self._seams.disk, base_path + _NEXT)
+                    own = base_index.load(self._seams.disk, base_path + _NEXT_SUFFIX)
                     self._undo_file(record).remove()
                     if own is not None:  # pragma: no branch - crash timing
-                        self._forget_sums(record)
+                        self._remove_checksums(record)
                         base_index.store(self._seams.disk, base_path, own)
-                    disk.rename(path + _NEXT, path)
+                    disk.rename(path + _NEXT_SUFFIX, path)
             return base_index.load(self._seams.disk, base_path), disk.exists(path)
 
-        base, is_there = await self._when_space_allows(job)
-        if base is None or not (is_there or has_company):
+        base, exists = await self._run_when_space_allows(job)
+        if base is None or not (exists or has_other_servers):
             raise CorruptFile(path=path, detail="database file or base index is missing")
         try:
-            if not is_there:
+            if not exists:
                 raise CorruptFile(path=path, detail="database file is missing")
             hosted = await self._host(record, base)
         except CorruptFile as error:
-            if error.path != path or not has_company:  # pragma: no cover - rare corruption
+            if error.path != path or not has_other_servers:  # pragma: no cover - rare corruption
                 raise
-            nothing = f"{self._paths.path}/{REPAIR_DIRECTORY}/{record.file_name}-nothing"
-            image = Database.create_genesis(record.page_size)
-            await self._when_space_allows(lambda: write_file(disk, nothing, image))
-            hosted = await self._host(record, base, nothing)
-            hosted.damage.lost = error
+            placeholder = f"{self._paths.path}/{REPAIR_DIRECTORY}/{record.file_name}-nothing"
+            image = Database.create_empty_image(record.page_size)
+            await self._run_when_space_allows(lambda: write_file_durably(disk, placeholder, image))
+            hosted = await self._host(record, base, placeholder)
+            hosted.damage.unusable_file_error = error
         self.hosted.append(hosted)
         return hosted
 
-    async def take_received(self, hosted: HostedDatabase, start: int) -> None:
+    async def load_snapshot_parts(self, hosted: HostedDatabase, start: int) -> None:
         """Load the transaction parts, if any, that came with the snapshot at index ``start``."""
-        record = parts_record(hosted.record)
+        record = parts_file_record(hosted.record)
         path = self.file_path(self.generation, record)
-        base_path = self.base_path(self.generation, record)
+        base_path = self.base_file_path(self.generation, record)
 
-        def job() -> ReceivedParts | None:
+        def job() -> SnapshotPartsFile | None:
             base = base_index.load(self._seams.disk, base_path)
             if base is not None and base.index == start:
-                sums = self.sums_file(self.generation, record).load(base)
-                return ReceivedParts(self._seams.file_disk, path, record.page_size, sums)
+                checksums = self.checksum_file(self.generation, record).load(base)
+                return SnapshotPartsFile(self._seams.file_disk, path, record.page_size, checksums)
             self._remove_files([record])  # the log has been trimmed since that snapshot
             return None
 
-        hosted.received = await self._when_space_allows(job)
-        if hosted.received is not None:
-            hosted.unfinished = hosted.received.indexes
+        hosted.snapshot_parts = await self._run_when_space_allows(job)
+        if hosted.snapshot_parts is not None:
+            hosted.partial_indexes = hosted.snapshot_parts.log_indexes
 
-    async def create(self, index: int, entry: CreateEntry) -> HostedDatabase:
+    async def create(self, index: int, entry: CreateDatabaseEntry) -> HostedDatabase:
         """Create the database that the entry at ``index`` describes, or reopen it during replay.
 
         The file and its directory are synced before the base file that makes it valid is written. A
@@ -253,8 +257,8 @@ class DatabaseSet:
         """
         record = DatabaseRecord(entry.name, index, entry.page_size, entry.quota_bytes)
         path = self.file_path(self.generation, record)
-        base_path = self.base_path(self.generation, record)
-        directory = self.directory(self.generation)
+        base_path = self.base_file_path(self.generation, record)
+        directory = self.generation_directory(self.generation)
         has_begun = False  # after a failed attempt, an existing base file may not be durable
 
         def job() -> None:
@@ -268,15 +272,15 @@ class DatabaseSet:
                 self._seams.disk.sync_dir(directory)
             has_begun = True
             self._seams.disk.mkdir(directory)
-            write_file(self._seams.file_disk, path, entry.genesis)
-            base = BaseIndex(index=index, last_frames=index)
-            image = ImageSums(record.page_size)
-            image.add(entry.genesis)
-            self.sums_file(self.generation, record).store(base, image.sums, ())
+            write_file_durably(self._seams.file_disk, path, entry.first_page)
+            base = BaseIndex(index=index, last_write_index=index)
+            image = StreamingChecksums(record.page_size)
+            image.update(entry.first_page)
+            self.checksum_file(self.generation, record).store(base, image.checksums, ())
             base_index.store(self._seams.disk, base_path, base)
 
-        await self._when_space_allows(job)
-        return await self.open_existing(record, has_company=True)
+        await self._run_when_space_allows(job)
+        return await self.open_existing(record, has_other_servers=True)
 
     async def _host(
         self, record: DatabaseRecord, base: BaseIndex, path: str = ""
@@ -284,24 +288,34 @@ class DatabaseSet:
         own_path = self.file_path(self.generation, record)
         seams = self._seams
         machine = seams.machine_for(record)
-        sums_file = self.sums_file(self.generation, record)
+        checksum_file = self.checksum_file(self.generation, record)
         undo = self._undo_file(record)
 
-        def job() -> PageSums:
+        def job() -> PageChecksums:
             nonlocal base
-            stored = sums_file.load(base)
-            sums = PageSums(record.page_size, None if stored is None else stored[:])
-            base = replace(base, note=sums_file.note)
+            stored = checksum_file.load(base)
+            checksums = PageChecksums(record.page_size, None if stored is None else stored[:])
+            base = replace(base, entry_metadata=checksum_file.entry_metadata)
             if not path:
-                put_back(seams.file_disk, own_path, record.page_size, undo.images(base.index), sums)
-                if sums_file.is_durable and sums.sums == stored:
-                    sums.unsaved.clear()  # so that a start on a full disk keeps the checksums
-                self._store_sums(record, base, sums, sums_file)
-            return sums
+                restore_undo_pages(
+                    seams.file_disk,
+                    own_path,
+                    record.page_size,
+                    undo.saved_pages(base.index),
+                    checksums,
+                )
+                if checksum_file.is_durable and checksums.checksums == stored:
+                    checksums.unsaved_pages.clear()  # so that a start on a full disk keeps the checksums
+                self._store_checksums(record, base, checksums, checksum_file)
+            return checksums
 
-        sums = await self._when_space_allows(job)
-        if sums_file.damage:
-            fields = {"file": own_path, "database": record.name, "detail": sums_file.damage}
+        checksums = await self._run_when_space_allows(job)
+        if checksum_file.repair_action:
+            fields = {
+                "file": own_path,
+                "database": record.name,
+                "detail": checksum_file.repair_action,
+            }
             seams.warn("checksums of a database file damaged", fields)
         path = path or own_path
         database = Database(
@@ -309,23 +323,23 @@ class DatabaseSet:
             page_size=record.page_size,
             clock=seams.clock,
             open_main_file=seams.open_main_file,
-            overflow=Overflow(self._overflow_disk, f"{path}-overflow"),
+            overflow=WalOverflow(self._overflow_disk, f"{path}-overflow"),
             temporary=self._temporary_files(record),
-            sums=sums,
-            large_bytes=self._limits.undivided_frames_bytes_max,
-            **({} if machine.remembers else _SMALL_CACHES),
+            checksums=checksums,
+            large_commit_bytes=self._limits.multi_part_threshold_bytes,
+            **({} if machine.has_derived_state else _SMALL_CACHES),
         )
         return HostedDatabase(
             record,
             database,
-            sums_file,
+            checksum_file,
             undo,
             machine,
             seams.workers,
             self._limits,
             base=base,
-            filled=self._filled,
-            heals=lambda error: self.heals(error),
+            nonempty_wals=self._nonempty_wals,
+            try_repair=lambda error: self.try_repair(error),
         )
 
     def _temporary_files(self, record: DatabaseRecord) -> TemporaryFiles:
@@ -336,31 +350,39 @@ class DatabaseSet:
         """
         disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
         journals = (
-            None if record.name == PRIMARY else partial(require_journal_room, disk, directory)
+            None
+            if record.name == PRIMARY_DATABASE
+            else partial(require_journal_space, disk, directory)
         )
-        return TemporaryFiles(disk, directory, partial(require_room, disk, directory), journals)
+        return TemporaryFiles(
+            disk, directory, partial(require_temporary_space, disk, directory), journals
+        )
 
-    def _store_sums(
-        self, record: DatabaseRecord, base: BaseIndex, sums: PageSums, sums_file: SumsFile
+    def _store_checksums(
+        self,
+        record: DatabaseRecord,
+        base: BaseIndex,
+        checksums: PageChecksums,
+        checksum_file: ChecksumFile,
     ) -> None:
         """Durably store the checksums of the pages that were restored from the undo file.
 
         Otherwise the stored checksums would describe newer pages once the undo file is rewritten.
         """
-        if sums.unsaved:
+        if checksums.unsaved_pages:
             try:
-                sums_file.store(base, sums.sums, sums.unsaved)
-                sums.unsaved.clear()
+                checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
+                checksums.unsaved_pages.clear()
             except DiskFailed:  # a full disk must not prevent the server from starting
-                self._forget_sums(record)
+                self._remove_checksums(record)
 
-    async def exchange(
+    async def replace_damaged_file(
         self,
         hosted: HostedDatabase,
         received: str,
         base: BaseIndex,
-        sums: array[int],
-        stamp: str,
+        checksums: array[int],
+        timestamp: str,
     ) -> HostedDatabase:
         """Replace a damaged database file by the one at ``received``, and open that for replay.
 
@@ -370,50 +392,62 @@ class DatabaseSet:
         that starts with ``timestamp``, along with the most recent earlier ones.
         """
         record = hosted.record
-        if base.last_frames == hosted.last_frames:  # otherwise the replay provides newer metadata
-            base = replace(base, note=hosted.last_note)
-        steps = self._exchange_steps(record, received, base, sums, stamp)
-        await self._when_space_allows(partial(_resume, steps))
+        if (
+            base.last_write_index == hosted.last_write_index
+        ):  # otherwise the replay provides newer metadata
+            base = replace(base, entry_metadata=hosted.last_metadata)
+        steps = self._replacement_steps(record, received, base, checksums, timestamp)
+        await self._run_when_space_allows(partial(_resume, steps))
         fresh = await self._host(record, base)
-        fresh.received = hosted.received
+        fresh.snapshot_parts = hosted.snapshot_parts
         # Parts from a snapshot matter only if their transaction was still incomplete.
-        begun = [] if fresh.received is None else fresh.received.indexes
-        fresh.unfinished = begun if begun and begun[0] >= hosted.damage.kept_from else None
+        begun = [] if fresh.snapshot_parts is None else fresh.snapshot_parts.log_indexes
+        fresh.partial_indexes = (
+            begun if begun and begun[0] >= hosted.damage.retain_log_from else None
+        )
         self.hosted[self.hosted.index(hosted)] = fresh
         return fresh
 
-    def _exchange_steps(
-        self, record: DatabaseRecord, received: str, base: BaseIndex, sums: array[int], stamp: str
+    def _replacement_steps(
+        self,
+        record: DatabaseRecord,
+        received: str,
+        base: BaseIndex,
+        checksums: array[int],
+        timestamp: str,
     ) -> deque[Callable[[], None]]:
         """Return the disk operations of ``replace_damaged_file`` as steps that can be retried."""
         seams = self._seams
         path = self.file_path(self.generation, record)
-        base_path = self.base_path(self.generation, record)
-        folder, directory = self.damaged_directory, self.directory(self.generation)
-        sums_file = self.sums_file(self.generation, record)
+        base_path = self.base_file_path(self.generation, record)
+        damaged_directory, directory = (
+            self.damaged_directory,
+            self.generation_directory(self.generation),
+        )
+        checksum_file = self.checksum_file(self.generation, record)
         disk = seams.file_disk
 
         def make_way() -> None:
-            base_index.store(seams.disk, base_path + _NEXT, base)
-            disk.mkdir(folder)
-            for name in disk.listdir(folder)[: 1 - _KEPT_MAX]:
-                disk.unlink(f"{folder}/{name}")
-            disk.rename(received, path + _NEXT)
+            base_index.store(seams.disk, base_path + _NEXT_SUFFIX, base)
+            disk.mkdir(damaged_directory)
+            for name in disk.listdir(damaged_directory)[: 1 - _MAX_DAMAGED_FILES]:
+                disk.unlink(f"{damaged_directory}/{name}")
+            disk.rename(received, path + _NEXT_SUFFIX)
 
         def swap() -> None:
             disk.sync_dir(directory)
             if disk.exists(path):
-                disk.rename(path, f"{folder}/{stamp}-{record.file_name}.sqlite")
-            disk.sync_dir(folder)
+                disk.rename(path, f"{damaged_directory}/{timestamp}-{record.file_name}.sqlite")
+            disk.sync_dir(damaged_directory)
             disk.sync_dir(directory)
             self._undo_file(record).remove()  # it belongs to the damaged file
-            sums_file.store(base, sums, ())
+            checksum_file.store(base, checksums, ())
             base_index.store(seams.disk, base_path, base)
-            disk.rename(path + _NEXT, path)
+            disk.rename(path + _NEXT_SUFFIX, path)
 
         def tidy() -> None:
             disk.sync_dir(directory)
-            seams.disk.unlink(base_path + _NEXT)
+            seams.disk.unlink(base_path + _NEXT_SUFFIX)
 
         return deque([make_way, swap, tidy])
 
@@ -426,46 +460,48 @@ class DatabaseSet:
         """
 
         def job() -> None:
-            self._unconfirmed[hosted] = base
-            self.confirm_base(hosted)
+            self._pending_bases[hosted] = base
+            self.write_pending_base(hosted)
 
-        await hosted.checkpointer.run(job)
-        hosted.saved(base)
+        await hosted.checkpoint_worker.run(job)
+        hosted.advance_base(base)
 
-    def confirm_base(self, hosted: HostedDatabase) -> None:
+    def write_pending_base(self, hosted: HostedDatabase) -> None:
         """(checkpoint thread) Write the base given to ``store_base``, unless it is already written.
 
         After a failed write, either the old or the new base may be durable. No checkpoint may write
         pages until that is settled, because an undo file is valid for only one base. Raises
         DiskFull.
         """
-        base = self._unconfirmed.get(hosted)
+        base = self._pending_bases.get(hosted)
         if base is not None:
-            base_index.store(self._seams.disk, self.base_path(self.generation, hosted.record), base)
-            del self._unconfirmed[hosted]
-            hosted.recorded = base.index
-            hosted.undo.clear()
+            base_index.store(
+                self._seams.disk, self.base_file_path(self.generation, hosted.record), base
+            )
+            del self._pending_bases[hosted]
+            hosted.durable_base_index = base.index
+            hosted.undo_file.clear()
 
     # --- dropping a database ----------------------------------------------------------------------
-    def leave(self, hosted: HostedDatabase) -> None:
+    def mark_dropped(self, hosted: HostedDatabase) -> None:
         """Hide a dropped database from lookups. A snapshot may still copy its file."""
         self.hosted.remove(hosted)
-        self._leaving.append(hosted)
+        self._dropped.append(hosted)
 
     @property
-    def present(self) -> list[HostedDatabase]:
+    def with_open_files(self) -> list[HostedDatabase]:
         """All databases whose files are open, including dropped ones that are not closed yet."""
-        return [*self.hosted, *self._leaving]
+        return [*self.hosted, *self._dropped]
 
-    def as_of(self, catalog: Catalog) -> list[HostedDatabase]:
+    def listed_in(self, catalog: Catalog) -> list[HostedDatabase]:
         """Return the databases that ``catalog`` lists, including any that were dropped since.
 
         The caller must have held the checkpointer's lock since that catalog was current.
         """
         wanted = {record.creation_index for record in catalog.databases}
-        return [hosted for hosted in self.present if hosted.record.creation_index in wanted]
+        return [hosted for hosted in self.with_open_files if hosted.record.creation_index in wanted]
 
-    async def discard(self, hosted: HostedDatabase, index: int) -> None:
+    async def close_dropped(self, hosted: HostedDatabase, index: int) -> None:
         """Close the database that was dropped at ``index``, and free its disk space.
 
         The files remain, nearly empty, because the log may still start before ``index``. Their base
@@ -473,38 +509,38 @@ class DatabaseSet:
         checkpointer's lock and has made a commit index that covers ``index`` durable. Raises
         DiskFull, after which the call may be retried.
         """
-        if hosted not in self._leaving:  # pragma: no cover - concurrent drop
+        if hosted not in self._dropped:  # pragma: no cover - concurrent drop
             return  # a snapshot has replaced all databases meanwhile
-        await self.store_base(hosted, BaseIndex(index, hosted.last_frames))
+        await self.store_base(hosted, BaseIndex(index, hosted.last_write_index))
         await hosted.close()
-        self._leaving.remove(hosted)
-        self._filled.pop(hosted.record.creation_index, None)
+        self._dropped.remove(hosted)
+        self._nonempty_wals.pop(hosted.record.creation_index, None)
         record, disk = hosted.record, self._seams.file_disk
         path = self.file_path(self.generation, record)
-        await self._when_space_allows(lambda: cut_file(disk, path, record.page_size))
-        self._emptied.append((index, record))
+        await self._run_when_space_allows(lambda: truncate_file(disk, path, record.page_size))
+        self._truncated.append((index, record))
 
-    async def remove_emptied(self, start: int) -> None:
+    async def remove_obsolete_files(self, start: int) -> None:
         """Delete the files that are obsolete now that the log is trimmed up to ``start``.
 
         These are the files of databases dropped up to ``start``, and the transaction parts that
         came with a snapshot. The log is never trimmed while such parts are still needed.
         """
-        gone = [record for index, record in self._emptied if index <= start]
+        gone = [record for index, record in self._truncated if index <= start]
         for hosted in self.hosted:
-            if hosted.received is not None:
-                hosted.received = None
-                gone.append(parts_record(hosted.record))
+            if hosted.snapshot_parts is not None:
+                hosted.snapshot_parts = None
+                gone.append(parts_file_record(hosted.record))
         if gone:
-            self._emptied = [one for one in self._emptied if one[0] > start]
-            await self._when_space_allows(lambda: self._remove_files(gone))
+            self._truncated = [one for one in self._truncated if one[0] > start]
+            await self._run_when_space_allows(lambda: self._remove_files(gone))
 
     def _remove_files(self, gone: list[DatabaseRecord]) -> None:
         """Delete all files of these databases. A power failure may leave any subset of them."""
         for record in gone:
-            self.sums_file(self.generation, record).remove()
+            self.checksum_file(self.generation, record).remove()
             for disk, path in (
-                (self._seams.disk, self.base_path(self.generation, record)),
+                (self._seams.disk, self.base_file_path(self.generation, record)),
                 (self._seams.disk, self._paths.undo_path(self.generation, record.file_name)),
                 (self._seams.file_disk, self.file_path(self.generation, record)),
             ):
@@ -513,32 +549,32 @@ class DatabaseSet:
 
     async def close(self) -> None:
         """Close every database without writing anything."""
-        hosted, self.hosted = [*self.hosted, *self._leaving], []
-        self._leaving, self._emptied = [], []
-        self._filled.clear()
+        hosted, self.hosted = [*self.hosted, *self._dropped], []
+        self._dropped, self._truncated = [], []
+        self._nonempty_wals.clear()
         for one in hosted:
             await one.close()
 
     async def remove_generation(self, generation: int) -> None:
         """Delete the files of a generation that has been superseded."""
-        directory = self.directory(generation)
+        directory = self.generation_directory(generation)
 
         def job() -> None:
             self._seams.disk.rmtree(directory)
             if self._seams.file_disk is not self._seams.disk:  # pragma: no cover - simulation only
                 self._seams.file_disk.rmtree(directory)
 
-        await self._when_space_allows(job)
+        await self._run_when_space_allows(job)
 
     @property
     def wal_bytes(self) -> int:
         """The memory that all virtual WALs use together."""
         total = 0
-        for number, hosted in list(self._filled.items()):
+        for number, hosted in list(self._nonempty_wals.items()):
             held = hosted.db.wal_bytes
             total += held
             if not held:
-                del self._filled[number]
+                del self._nonempty_wals[number]
         return total
 
 
@@ -549,7 +585,7 @@ def _resume(steps: deque[Callable[[], None]]) -> None:
         steps.popleft()
 
 
-def check_base(datadir: DataDir, name: str, base: int, commit: int) -> None:
+def require_base_committed(datadir: DataDir, name: str, base: int, commit: int) -> None:
     """Raise CorruptFile if a database's base lies beyond the durable commit index."""
     if commit < base:
         raise CorruptFile(
@@ -559,7 +595,7 @@ def check_base(datadir: DataDir, name: str, base: int, commit: int) -> None:
         )
 
 
-def cut_file(disk: Disk, path: str, length: int) -> None:
+def truncate_file(disk: Disk, path: str, length: int) -> None:
     """Truncate a file, without syncing it. A missing file is ignored."""
     if not disk.exists(path):
         return
@@ -567,8 +603,12 @@ def cut_file(disk: Disk, path: str, length: int) -> None:
         file.truncate(length)
 
 
-def put_back(
-    disk: Disk, path: str, page_size: int, pages: Iterable[tuple[int, bytes]], sums: PageSums
+def restore_undo_pages(
+    disk: Disk,
+    path: str,
+    page_size: int,
+    pages: Iterable[tuple[int, bytes]],
+    checksums: PageChecksums,
 ) -> None:
     """Durably write undo pages into a closed database file, and update their checksums.
 
@@ -579,17 +619,17 @@ def put_back(
         for number, image in pages:
             file = file or disk.open(path)
             file.pwrite(image, (number - 1) * page_size)
-            sums.note(number, page_sum(number, image))
+            checksums.set_checksum(number, page_checksum(number, image))
         if file is not None:
             file.fdatasync()
     except OSError as error:
-        raise disk_failure(path, error) from error
+        raise classify_disk_error(path, error) from error
     finally:
         if file is not None:
             file.close()
 
 
-def write_file(disk: Disk, path: str, data: bytes) -> None:
+def write_file_durably(disk: Disk, path: str, data: bytes) -> None:
     """Write ``data`` to a new file at ``path``, replacing any old one, and sync it to disk."""
     directory = path.rpartition("/")[0]
     disk.mkdir(directory)

@@ -31,33 +31,33 @@ from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import RawNode
 from dqlite_py.replica import entries
-from dqlite_py.replica.catalog import PRIMARY
-from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, Machine, Session
+from dqlite_py.replica.catalog import PRIMARY_DATABASE
+from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.databases import DatabaseSet
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.export import Exporter
+from dqlite_py.replica.export import DatabaseExporter
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.owned_tasks import FileWorker
-from dqlite_py.replica.pipeline import Pipeline
-from dqlite_py.replica.routing import Router
-from dqlite_py.replica.scratch import Scratch
-from dqlite_py.replica.spool import Spool
-from dqlite_py.replica.write_turns import Transaction
-from dqlite_py.sqlite.readers import Stop, Streamed
-from dqlite_py.vfs.genesis import genesis_image
+from dqlite_py.replica.pipeline import WritePipeline
+from dqlite_py.replica.routing import LeaderRouter
+from dqlite_py.replica.scratch import ScratchDirectory
+from dqlite_py.replica.spool import ResultSpool
+from dqlite_py.replica.write_turns import InteractiveTransaction
+from dqlite_py.sqlite.readers import ReadCancellation, StreamedRead
+from dqlite_py.vfs.genesis import empty_database_image
 
 T = TypeVar("T")
-NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+DATABASE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _RETRY_S = 0.002
 _DROP_GRACE_S = 0.5
 # Separate calls, because a leader of an older version would fail on an additional field.
-_CREATE_ENFORCING: Final = "database.create.foreign_keys"
-_DROP_UNWRITTEN: Final = "database.drop.unwritten"
+_CREATE_WITH_FOREIGN_KEYS_CALL: Final = "database.create.foreign_keys"
+_DROP_UNWRITTEN_CALL: Final = "database.drop.unwritten"
 
 
-class Flow(Streamed):
+class StreamingQuery(StreamedRead):
     """A query that may send rows to its client before it has finished.
 
     Rows may be sent once everything in the query's snapshot is committed (invariant "respond after
@@ -68,79 +68,79 @@ class Flow(Streamed):
     def __init__(
         self,
         hosted: HostedDatabase,
-        query: Callable[[Session, Flow], None],
+        query: Callable[[SqlConnection, StreamingQuery], None],
         notify: Callable[[Callable[[], None]], None],
-        has_room: Callable[[], bool],
+        has_wal_capacity: Callable[[], bool],
     ) -> None:
         """``notify`` schedules a callback on the event loop from a reader thread."""
         self.notify = notify
-        self._has_room = has_room
-        self.left = self.ended = False
-        self.newest = 0  # the newest entry that the query certainly saw
+        self._has_wal_capacity = has_wal_capacity
+        self.has_sent_rows = self.has_ended = False
+        self.last_write_index = 0  # the newest entry that the query certainly saw
         self._hosted = hosted
         self._query = query
-        self._stop: Stop | None = None
+        self._stop: ReadCancellation | None = None
         self._batch_number = self._rollbacks = 0
 
-    def begins(self, stop: Stop | None) -> None:
-        """(reader) Record the database's state before an attempt; see ``Streamed``."""
-        if not self.left:
+    def on_start(self, stop: ReadCancellation | None) -> None:
+        """(reader) Record the database's state before an attempt; see ``StreamedRead``."""
+        if not self.has_sent_rows:
             self._stop, self._rollbacks = stop, self._hosted.rollback_count
-            self.newest = self._hosted.newest_frames  # the snapshot includes this
+            self.last_write_index = self._hosted.visible_write_index  # the snapshot includes this
 
-    def __call__(self, session: Session) -> None:
+    def __call__(self, session: SqlConnection) -> None:
         """(reader) Run the query. Raises ReadOvertaken on a retry after rows were sent."""
-        if self.left:
-            if not self.ended:  # pragma: no branch - rare race
+        if self.has_sent_rows:
+            if not self.has_ended:  # pragma: no branch - rare race
                 raise ReadOvertaken
             # Only later writes were rolled back, so the rows remain valid.
             return  # pragma: no cover
         self._batch_number = self._hosted.batch_number  # the snapshot has no later batch
-        self.ended = False  # an earlier attempt may have ended before a rollback
+        self.has_ended = False  # an earlier attempt may have ended before a rollback
         self._query(session, self)
-        self.ended = True
+        self.has_ended = True
 
     @property
-    def is_in_the_way(self) -> bool:
+    def should_yield(self) -> bool:
         """(reader) Whether the query should release its thread and snapshot.
 
         That is so if other reads wait for the thread, the query is being stopped, or the WALs are
         full.
         """
         stop = self._stop
-        ends = stop is not None and (stop.others_wait or stop.wanted or stop.interrupted)
-        return ends or not self._has_room()
+        ends = stop is not None and (stop.has_waiters or stop.cancelled or stop.interrupted)
+        return ends or not self._has_wal_capacity()
 
-    def may_leave(self) -> bool:
+    def try_start_sending(self) -> bool:
         """(reader) Return whether rows may be sent. After True, the query is never restarted."""
-        if not self.left:
+        if not self.has_sent_rows:
             # The order of these reads matters. A rollback is flagged before its batches count as
             # finished, and it cannot complete while this query runs.
             hosted = self._hosted
-            finished = self._batch_number <= hosted.finished_number
-            rolled_back = hosted.rolling_back or hosted.rollback_count != self._rollbacks
-            self.left = finished and not rolled_back and self._has_room()
-            if self.left and self._stop is not None:
-                self._stop.spared = True
-        return self.left
+            finished = self._batch_number <= hosted.finished_batch_number
+            rolled_back = hosted.is_rolling_back or hosted.rollback_count != self._rollbacks
+            self.has_sent_rows = finished and not rolled_back and self._has_wal_capacity()
+            if self.has_sent_rows and self._stop is not None:
+                self._stop.is_protected = True
+        return self.has_sent_rows
 
 
-class Directory:
+class UserDatabases:
     """Manages and accesses all databases except the primary one, by name. Event loop only."""
 
     def __init__(
         self,
         env: ReplicaEnv,
-        raw: RawNode,
+        raft: RawNode,
         databases: DatabaseSet,
         leadership: Leadership,
-        driver: Driver,
-        router: Router,
+        driver: RaftDriver,
+        router: LeaderRouter,
         storage: RaftStorage,
-        exporter: Exporter,
+        exporter: DatabaseExporter,
     ) -> None:
         self._env = env
-        self._raw = raw
+        self._raft = raft
         self._databases = databases
         self._leadership = leadership
         self._driver = driver
@@ -148,26 +148,28 @@ class Directory:
         self._storage = storage
         self._exporter = exporter
         # Spools have their own thread, so that they cannot delay checkpoints and snapshots.
-        self._spool_files = FileWorker(env.workers.serial("sql-files"), EXPORT_DIRECTORY)
-        self._one_at_a_time = asyncio.Lock()
+        self._spool_files = FileWorker(env.workers.create_worker("sql-files"), EXPORT_DIRECTORY)
+        self._catalog_lock = asyncio.Lock()
         # Called with the name of a database that is about to be dropped, to end its statements.
         self.interrupt_writes: Callable[[str], None] | None = None
         self._proposed = (0, 0)  # the term and index of the last catalog change
         router.register("database.create", self._serve_create)
         router.register("database.drop", self._serve_drop)
-        router.register(_CREATE_ENFORCING, partial(self._serve_create, foreign_keys=True))
-        router.register(_DROP_UNWRITTEN, partial(self._serve_drop, if_unwritten=True))
+        router.register(
+            _CREATE_WITH_FOREIGN_KEYS_CALL, partial(self._serve_create, foreign_keys=True)
+        )
+        router.register(_DROP_UNWRITTEN_CALL, partial(self._serve_drop, if_unwritten=True))
         router.register("database.quota", self._serve_quota)
 
-    def listed(self) -> list[DatabaseStatus]:
+    def list_databases(self) -> list[DatabaseStatus]:
         """Return the status of each user database on this member, ordered by name."""
         hosted = self._databases.hosted
-        found = [one.status() for one in hosted if one.record.name != PRIMARY]
-        return sorted(found, key=lambda status: status.name)
+        statuses = [one.status() for one in hosted if one.record.name != PRIMARY_DATABASE]
+        return sorted(statuses, key=lambda status: status.name)
 
     def _find(self, name: str) -> HostedDatabase:
-        hosted = self._databases.named(name)
-        if hosted is None or name == PRIMARY:
+        hosted = self._databases.find_by_name(name)
+        if hosted is None or name == PRIMARY_DATABASE:
             raise DatabaseNotFound
         return hosted
 
@@ -179,25 +181,28 @@ class Directory:
         release does not support that. Raises InvalidDatabaseName, DatabaseExists, TooManyDatabases
         or OutcomeUnknown.
         """
-        if name == PRIMARY or not NAME.fullmatch(name):
+        if name == PRIMARY_DATABASE or not DATABASE_NAME_PATTERN.fullmatch(name):
             raise InvalidDatabaseName
         request = [name, quota_bytes]
-        if not (foreign_keys and await self._ask_if_known(_CREATE_ENFORCING, request)):
-            await self._ask("database.create", request)
+        if not (
+            foreign_keys
+            and await self._call_leader_if_supported(_CREATE_WITH_FOREIGN_KEYS_CALL, request)
+        ):
+            await self._call_leader("database.create", request)
 
     async def drop(self, name: str) -> None:
         """Drop a database through the leader, and wait until the drop is applied locally.
 
         Raises DatabaseNotFound or OutcomeUnknown.
         """
-        await self._ask("database.drop", name)
+        await self._call_leader("database.drop", name)
 
     async def drop_if_unwritten(self, name: str) -> None:
         """Drop a database unless it was ever written to, or the leader is too old to check that.
 
         Raises as ``drop`` does.
         """
-        await self._ask_if_known(_DROP_UNWRITTEN, name)
+        await self._call_leader_if_supported(_DROP_UNWRITTEN_CALL, name)
 
     async def set_quota(self, name: str, quota_bytes: int) -> None:
         """Set a database's size quota, or remove it with 0. It is in effect on return.
@@ -205,17 +210,17 @@ class Directory:
         A database that already exceeds the quota keeps its data but cannot grow. Raises
         DatabaseNotFound or OutcomeUnknown; a retry is safe.
         """
-        await self._ask("database.quota", [name, quota_bytes])
+        await self._call_leader("database.quota", [name, quota_bytes])
 
-    async def _ask(self, method: str, request: Any) -> None:
+    async def _call_leader(self, method: str, request: Any) -> None:
         timeout_s = self._env.limits.request_timeout_s
-        answer = await self._router.call_leader(method, msgpack.packb(request), timeout_s)
-        await self._wait_applied(msgpack.unpackb(answer))
+        response = await self._router.call_leader(method, msgpack.packb(request), timeout_s)
+        await self._wait_applied(msgpack.unpackb(response))
 
-    async def _ask_if_known(self, method: str, request: Any) -> bool:
+    async def _call_leader_if_supported(self, method: str, request: Any) -> bool:
         """Like ``_call_leader``, but return False if the leader's release lacks the call."""
         try:
-            await self._ask(method, request)
+            await self._call_leader(method, request)
         except PeerFailed as error:
             if not error.detail.startswith("unknown call "):
                 raise
@@ -232,21 +237,21 @@ class Directory:
     async def _serve_create(self, payload: bytes, *, foreign_keys: bool = False) -> bytes:
         name, quota_bytes = msgpack.unpackb(payload)
         databases, page_size = self._databases, self._env.limits.page_size
-        async with self._one_at_a_time:
-            await self._all_applied()
-            if databases.named(name) is not None:
+        async with self._catalog_lock:
+            await self._wait_for_last_change()
+            if databases.find_by_name(name) is not None:
                 raise DatabaseExists
-            if len(databases.hosted) > self._env.limits.databases_max:
+            if len(databases.hosted) > self._env.limits.max_databases:
                 raise TooManyDatabases
-            genesis = genesis_image(page_size, keys_hold=foreign_keys)
+            genesis = empty_database_image(page_size, foreign_keys=foreign_keys)
             return await self._commit(entries.encode_create(name, page_size, genesis, quota_bytes))
 
     async def _serve_drop(self, payload: bytes, *, if_unwritten: bool = False) -> bytes:
-        async with self._one_at_a_time:
-            await self._all_applied()
+        async with self._catalog_lock:
+            await self._wait_for_last_change()
             hosted = self._find(msgpack.unpackb(payload))
             # No entry of this database may follow its drop in the log.
-            open_gate = self._leadership.close_gate(hosted)
+            open_gate = self._leadership.pause_batches(hosted)
             before = self._proposed
             try:
                 pipeline = self._leadership.pipeline_of(hosted)
@@ -255,7 +260,7 @@ class Directory:
                 # Not covered: concurrent drop.
                 if self._leadership.pipeline_of(hosted) is not pipeline:  # pragma: no cover
                     raise NotLeader  # a repair is replacing the file, and with it the pipeline
-                if if_unwritten and hosted.newest_frames > hosted.record.creation_index:
+                if if_unwritten and hosted.visible_write_index > hosted.record.creation_index:
                     unchanged: bytes = msgpack.packb(self._env.applied.index)
                     return unchanged
                 return await self._commit(entries.encode_drop(hosted.record.creation_index))
@@ -263,36 +268,36 @@ class Directory:
                 if self._proposed == before:  # pragma: no cover - concurrent drop
                     open_gate()
                 else:  # the entry was proposed, and may still be applied after a cancellation
-                    self._env.tasks.spawn(self._open_behind(*self._proposed, open_gate))
+                    self._env.tasks.spawn(self._open_gate_after(*self._proposed, open_gate))
 
-    async def _drain(self, pipeline: Pipeline, name: str, *, interrupts: bool) -> None:
+    async def _drain(self, pipeline: WritePipeline, name: str, *, interrupts: bool) -> None:
         """Wait for the batches in flight. With ``interrupts``, end them after a grace period."""
-        drained = pipeline.drained()
+        drained = pipeline.wait_drained()
         if interrupts and self.interrupt_writes is not None and not drained.done():
             await asyncio.wait([drained], timeout=_DROP_GRACE_S)
             if not drained.done():
                 self.interrupt_writes(name)
         await drained
 
-    async def _open_behind(self, term: int, index: int, open_gate: Callable[[], None]) -> None:
+    async def _open_gate_after(self, term: int, index: int, open_gate: Callable[[], None]) -> None:
         """Resume batches once the entry at ``index`` is applied, or ``term`` has ended.
 
         A later term executes nothing until all earlier entries are applied, so the pause is not
         needed then.
         """
         while True:
-            if self._env.applied.index >= index or self._raw.term != term:
+            if self._env.applied.index >= index or self._raft.term != term:
                 return open_gate()
             await asyncio.sleep(self._env.limits.tick_interval_s)
 
     async def _serve_quota(self, payload: bytes) -> bytes:
         name, quota_bytes = msgpack.unpackb(payload)
-        async with self._one_at_a_time:
-            await self._all_applied()
+        async with self._catalog_lock:
+            await self._wait_for_last_change()
             index = self._find(name).record.creation_index
             return await self._commit(entries.encode_quota(index, quota_bytes))
 
-    async def _all_applied(self) -> None:
+    async def _wait_for_last_change(self) -> None:
         """Wait until the last proposed catalog change is applied. Raises NotLeader."""
         term, index = self._proposed
         if term and term == self._leadership.term:
@@ -304,22 +309,22 @@ class Directory:
         """Propose an entry, wait until it is applied locally, and return its serialized index."""
         term, storage = self._leadership.term, self._storage
         index = self._driver.propose(term, data) if term else None
-        self._driver.kick()
+        self._driver.schedule_outputs()
         if index is None:  # pragma: no cover - leadership change race
             raise NotLeader
         self._proposed = term, index
-        found: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        entry_term: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
         def applied() -> None:
-            if not found.done():
+            if not entry_term.done():
                 # If a snapshot has replaced the entry, its term is unknown.
                 is_known = index >= storage.first_index() - 1
-                found.set_result(storage.term(index) if is_known else 0)
+                entry_term.set_result(storage.term(index) if is_known else 0)
 
-        self._env.applied.when(index, applied)
+        self._env.applied.call_when_applied(index, applied)
         try:
             async with asyncio.timeout(self._env.limits.request_timeout_s):
-                if await found != term:
+                if await entry_term != term:
                     raise LeaderChanged
         except TimeoutError:
             raise RequestTimeout from None
@@ -335,22 +340,22 @@ class Directory:
         """
         return self._pipeline(name).submit(command, size_bytes)
 
-    async def hold(self, name: str, limit_s: float) -> Transaction:
+    async def begin_transaction(self, name: str, limit_s: float) -> InteractiveTransaction:
         """On the leader, begin an interactive transaction, which holds the write lock.
 
         Once its client has been idle for ``limit_s`` in total, a waiting writer ends it. Raises
         NotLeader, LeaderChanged, DatabaseNotFound or RequestTimeout.
         """
-        return await self._pipeline(name).turns.hold(limit_s)
+        return await self._pipeline(name).writer_scheduler.begin_transaction(limit_s)
 
-    def _pipeline(self, name: str) -> Pipeline:
+    def _pipeline(self, name: str) -> WritePipeline:
         leadership = self._leadership
         pipeline = leadership.pipeline_of(self._find(name)) if leadership.term else None
         if pipeline is None or not pipeline.term:
             raise NotLeader
         return pipeline
 
-    async def read(self, name: str, query: Callable[[Session], T]) -> tuple[T, int]:
+    async def read(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int]:
         """Run ``query`` in a local read transaction, and wait until all that it saw is committed.
 
         Returns the result and the index of the newest entry that the query certainly saw; it may
@@ -360,12 +365,14 @@ class Directory:
         while True:
             hosted = self._find(name)
             try:
-                with self._env.tasks.stopping():
-                    return await hosted.read_versioned(query)
+                with self._env.tasks.stop_on_fatal():
+                    return await hosted.read_committed_with_index(query)
             except ReadInterrupted:  # the database was dropped, or a snapshot is replacing it
                 await asyncio.sleep(_RETRY_S)
 
-    async def stream(self, name: str, query: Callable[[Session, Flow], None]) -> int:
+    async def stream(
+        self, name: str, query: Callable[[SqlConnection, StreamingQuery], None]
+    ) -> int:
         """Like ``read``, for a query that sends rows as soon as its ``StreamingQuery`` allows.
 
         Returns only the index. Also raises ReadOvertaken if the query is interrupted after it has
@@ -374,73 +381,87 @@ class Directory:
         await self._databases.primary_open.wait()
         while True:
             hosted = self._find(name)
-            flow = Flow(hosted, query, self._env.workers.notify, partial(self._has_room, hosted))
+            streaming = StreamingQuery(
+                hosted,
+                query,
+                self._env.workers.call_on_loop,
+                partial(self._has_wal_capacity, hosted),
+            )
             try:
-                with self._env.tasks.stopping():
-                    return (await hosted.read_versioned(flow))[1]
+                with self._env.tasks.stop_on_fatal():
+                    return (await hosted.read_committed_with_index(streaming))[1]
             except ReadInterrupted:
-                if flow.left:  # pragma: no cover - concurrent rollback
+                if streaming.has_sent_rows:  # pragma: no cover - concurrent rollback
                     raise ReadOvertaken from None
                 await asyncio.sleep(_RETRY_S)
 
-    def _has_room(self, hosted: HostedDatabase) -> bool:
+    def _has_wal_capacity(self, hosted: HostedDatabase) -> bool:
         """(any thread) Return whether the WALs are below the limit that interrupts all readers."""
         held_bytes = hosted.db.wal_bytes
-        return self._databases.room.is_set() and held_bytes < self._env.limits.checkpoint_hard_bytes
+        return (
+            self._databases.wal_capacity.is_set()
+            and held_bytes < self._env.limits.wal_hard_limit_bytes
+        )
 
-    def read_now(self, name: str, query: Callable[[Session], T]) -> tuple[T, int] | None:
+    def read_inline(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int] | None:
         """Run a short query on the event loop; see ``HostedDatabase.read_inline``.
 
         Also returns None if the database does not exist.
         """
-        hosted = None if name == PRIMARY else self._databases.named(name)
+        hosted = None if name == PRIMARY_DATABASE else self._databases.find_by_name(name)
         if hosted is None:
             return None
         try:
-            return hosted.read_now(query)
+            return hosted.read_inline(query)
         except Fatal as error:  # ``stop_on_fatal`` would cost as much as the read itself
             self._env.tasks.fail(error)
             raise
 
-    def newest(self, name: str) -> int:
+    def last_write_index(self, name: str) -> int:
         """Return the index of a database's newest visible write; -1 if it does not exist."""
-        hosted = self._databases.named(name)
-        return -1 if hosted is None else hosted.newest_frames
+        hosted = self._databases.find_by_name(name)
+        return -1 if hosted is None else hosted.visible_write_index
 
-    def machine(self, name: str) -> Machine:
+    def state_machine(self, name: str) -> StateMachine:
         """Return the state machine of a database. Raises DatabaseNotFound."""
         return self._find(name).machine
 
     def size_bytes(self, name: str) -> int:
         """Return the size of a database, or 0 if it does not exist."""
-        hosted = self._databases.named(name)
+        hosted = self._databases.find_by_name(name)
         return 0 if hosted is None else hosted.db.size_bytes
 
-    def read_directly(self, name: str, query: Callable[[Session], T | None]) -> T | None:
+    def read_on_caller_thread(
+        self, name: str, query: Callable[[SqlConnection], T | None]
+    ) -> T | None:
         """(any thread) Run a query on the calling thread; None if the caller must use ``read``.
 
         See ``HostedDatabase.read_on_caller_thread``. Also returns None if the database does not
         exist.
         """
-        hosted = None if name == PRIMARY else self._databases.named(name)
+        hosted = None if name == PRIMARY_DATABASE else self._databases.find_by_name(name)
         if hosted is None:
             return None
         try:
-            return hosted.read_directly(query)
+            return hosted.read_on_caller_thread(query)
         except Fatal as error:
-            self._env.workers.notify(partial(self._env.tasks.fail, error))
+            self._env.workers.call_on_loop(partial(self._env.tasks.fail, error))
             return None
 
-    def spool(self) -> Spool:
+    def new_spool(self) -> ResultSpool:
         """Return a temporary file for a query result that may be large. The caller closes it."""
-        return self._exporter.spool(self._spool_files)
+        return self._exporter.new_spool(self._spool_files)
 
-    def scratch(self) -> Scratch:
+    def new_scratch_directory(self) -> ScratchDirectory:
         """Return temporary files and a worker thread for one long job; the caller closes them."""
         disk, path = self._exporter.temporary_directory()
-        return Scratch(disk, path, self._env.workers.serial("scratch"), self._env.tasks.spawn)
+        return ScratchDirectory(
+            disk, path, self._env.workers.create_worker("scratch"), self._env.tasks.spawn
+        )
 
     async def copy(self, name: str) -> DatabaseCopy:
         """Return a copy of a database at one applied index; see ``DatabaseExporter.copy``."""
-        with self._env.tasks.stopping():
-            return await self._exporter.whole(lambda: self._exporter.copy(lambda: self._find(name)))
+        with self._env.tasks.stop_on_fatal():
+            return await self._exporter.retry_after_repair(
+                lambda: self._exporter.copy(lambda: self._find(name))
+            )

@@ -16,40 +16,44 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dqlite_py.errors import DataOutOfStep, DiskFull, ServerStopped
-from dqlite_py.journal.log_writer import AppendBatch, WriteResult
+from dqlite_py.journal.log_writer import AppendBatch, LogWriteResult
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import (
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,
-    CommittedElsewhere,
+    AcknowledgedEntriesLost,
+    CommittedEntryConflict,
     EntryKind,
     HardState,
     Message,
     MessageKind,
-    OwnLogLost,
     ProposalDropped,
     RaftError,
     RawNode,
     Ready,
     Role,
 )
-from dqlite_py.replica.commit_pacing import ApplyPace, CommitNews
+from dqlite_py.replica.commit_pacing import ApplyBatcher, CommitNotifier
 from dqlite_py.replica.driver_ports import (
-    Applies,
-    FollowsRole,
-    InstallsSnapshots,
-    SendsSnapshots,
-    TakesReads,
+    ApplierPort,
+    ReadIndexListener,
+    RoleObserver,
+    SnapshotInstallerPort,
+    SnapshotSenderPort,
 )
 from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.full_disk import SPACE_RETRY_S, when_space_allows
-from dqlite_py.replica.log_pace import LogPace
-from dqlite_py.replica.member_changes import change_members, may_remove, removals_in_log
+from dqlite_py.replica.full_disk import SPACE_RETRY_S, retry_while_disk_full
+from dqlite_py.replica.log_pace import LogWriteDispatcher
+from dqlite_py.replica.member_changes import (
+    has_member_change,
+    may_remove_member,
+    uncommitted_removal_indexes,
+)
 
 if TYPE_CHECKING:
     from dqlite_py.peers.transport import PeerTransport
     from dqlite_py.replica.hosted import HostedDatabase
-    from dqlite_py.replica.stamps import Stamper
+    from dqlite_py.replica.stamps import CommitStamper
 
 
 _HEARTBEAT: Final = MessageKind.HEARTBEAT
@@ -57,32 +61,36 @@ _HEARTBEAT: Final = MessageKind.HEARTBEAT
 _NEED_THE_LOG: Final = frozenset(
     MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW")
 )
-_ROUNDS_A_TURN: Final = 4
-_COMMITS_A_WRITE: Final = 32  # in entries; beyond this, an append also writes the commit index
+_MAX_ROUNDS_PER_ITERATION: Final = 4
+_MAX_DURABLE_COMMIT_LAG: Final = (
+    32  # in entries; beyond this, an append also writes the commit index
+)
 
 
-class Driver:
+class RaftDriver:
     """Feeds inputs to the Raft core, and writes, sends and applies its outputs. Event loop only."""
 
-    def __init__(self, env: ReplicaEnv, raw: RawNode, storage: RaftStorage) -> None:
-        self._raw = raw
+    def __init__(self, env: ReplicaEnv, raft: RawNode, storage: RaftStorage) -> None:
+        self._raft = raft
         self._member_id = env.member_id
         self._clock = env.clock
         self._storage = storage
         self._worker = env.log_worker
-        self._pace = LogPace(storage, env.log_worker, env.clock, env.limits)
+        self._log_dispatcher = LogWriteDispatcher(storage, env.log_worker, env.clock, env.limits)
         self._tasks = env.tasks
         self._tick_interval_s = env.limits.tick_interval_s
-        self._news = CommitNews(self.tell_commit, env.limits.commit_news_delay_s)
-        self._applying = ApplyPace(env.applied, env.limits.apply_delay_s)
-        self.heartbeat_comes: Callable[[], None] | None = None  # called before the core sees it
-        self.stamper: Stamper  # set only on a server; a witness proposes nothing
-        self._wanted = False  # the core may have outputs
+        self._commit_notifier = CommitNotifier(
+            self.broadcast_commit, env.limits.commit_notify_delay_s
+        )
+        self._apply_batcher = ApplyBatcher(env.applied, env.limits.apply_delay_s)
+        self.on_heartbeat: Callable[[], None] | None = None  # called before the core sees it
+        self.stamper: CommitStamper  # set only on a server; a witness proposes nothing
+        self._has_outputs = False  # the core may have outputs
         self._scheduled = False  # a callback will process them
-        self._put_off = False  # processing waits until responses to clients have been sent
+        self._is_deferred = False  # processing waits until responses to clients have been sent
         self._processing = False
         self._stopped = False
-        self._moved = True  # the role, the term or the leader
+        self._role_may_have_changed = True  # the role, the term or the leader
         self._appends: list[Message] = []
         self._writing = False
         self.is_log_full = False  # a log write ran out of space and is being retried
@@ -90,18 +98,18 @@ class Driver:
         self._commit = self.durable_commit = self._hard_state.commit
         # The indexes of member removals that are not durably known to be committed, oldest first,
         # and the last message to each member in which the commit of the oldest was withheld.
-        self._removals = removals_in_log(storage, self.durable_commit)
-        self._untold: dict[int, Message] = {}
-        self._grown: asyncio.Future[None] | None = None  # done after the next log write
+        self._removals = uncommitted_removal_indexes(storage, self.durable_commit)
+        self._withheld: dict[int, Message] = {}
+        self._log_advanced: asyncio.Future[None] | None = None  # done after the next log write
 
     def connect(
         self,
         transport: PeerTransport,
-        applier: Applies,
-        leadership: FollowsRole,
-        barrier: TakesReads,
-        snapshots: SendsSnapshots,
-        installer: InstallsSnapshots,
+        applier: ApplierPort,
+        leadership: RoleObserver,
+        barrier: ReadIndexListener,
+        snapshots: SnapshotSenderPort,
+        installer: SnapshotInstallerPort,
     ) -> None:
         """Set the components that receive the Raft core's outputs."""
         self._transport = transport
@@ -110,25 +118,25 @@ class Driver:
         self._barrier = barrier
         self._snapshots = snapshots
         self._installer = installer
-        self._applying.applier = applier
+        self._apply_batcher.applier = applier
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether the Raft core has the leader role. The member may not be serving writes yet."""
-        return self._raw.role is Role.LEADER
+        return self._raft.role is Role.LEADER
 
     @property
     def election_timeout_s(self) -> float:
         """The current minimum time without a leader after which this member campaigns."""
-        return self._raw.election_tick * self._tick_interval_s
+        return self._raft.election_tick * self._tick_interval_s
 
     # --- inputs -----------------------------------------------------------------------------
-    def kick(self) -> None:
+    def schedule_outputs(self) -> None:
         """Process the core's outputs soon, once for all inputs of this event loop iteration."""
-        self._wanted = True
+        self._has_outputs = True
         if not (self._scheduled or self._processing or self._stopped):
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._turn)
+            asyncio.get_running_loop().call_soon(self._process_scheduled)
 
     def step(self, message: Message) -> None:
         """Pass a peer's message to the core. Call ``process_outputs`` in the same loop iteration.
@@ -138,13 +146,13 @@ class Driver:
         """
         if self._stopped or (self.is_log_full and message.kind in _NEED_THE_LOG):
             return
-        if message.kind is _HEARTBEAT and self.heartbeat_comes is not None:
-            self.heartbeat_comes()
-        self._wanted = True
+        if message.kind is _HEARTBEAT and self.on_heartbeat is not None:
+            self.on_heartbeat()
+        self._has_outputs = True
         try:
-            self._raw.step(message)
-        except (OwnLogLost, CommittedElsewhere) as error:
-            self._fail(explained(self._member_id, error))
+            self._raft.step(message)
+        except (AcknowledgedEntriesLost, CommittedEntryConflict) as error:
+            self._fail(divergence_error(self._member_id, error))
 
     def propose(self, term: int, data: bytes, hosted: HostedDatabase | None = None) -> int | None:
         """Stamp an entry, append it and send it to the followers; return its index.
@@ -153,73 +161,73 @@ class Driver:
         ``hosted`` is the database whose virtual WAL already has the entry's pages. Call
         ``schedule_outputs`` or ``process_outputs`` in the same event loop iteration.
         """
-        raw = self._raw
-        if raw.role is not Role.LEADER or raw.term != term:
+        raft = self._raft
+        if raft.role is not Role.LEADER or raft.term != term:
             return None
         try:
-            raw.propose([self.stamper.stamp(data)])
+            raft.propose([self.stamper.stamp(data)])
         except ProposalDropped:
-            self.stamper.withdraw()
+            self.stamper.undo_stamp()
             return None
-        self._wanted = True
-        for message in raw.take_appends():
+        self._has_outputs = True
+        for message in raft.take_append_messages():
             self._send(message)
             self._transport.flush()
-        index = raw.log.last
+        index = raft.log.last
         if hosted is not None:
-            self._applier.executed.append((term, index, hosted))
+            self._applier.own_proposals.append((term, index, hosted))
         return index
 
     def begin_read_round(self, context: bytes) -> None:
         """Start a ReadIndex round. Its result is delivered to the ``ReadBarrier``."""
         try:
-            self._raw.read_index(context)
+            self._raft.read_index(context)
         except RaftError as error:  # pragma: no cover - unexpected error
             # In a callback, the event loop would only log the error.
             self._tasks.fail(error)
-        self._wanted = True
-        self.take_outputs()
+        self._has_outputs = True
+        self.process_outputs()
 
-    def snapshot_sent(self, member_id: int, ok: bool) -> None:
+    def report_snapshot(self, member_id: int, ok: bool) -> None:
         """Report to the Raft core whether a snapshot transfer to a member succeeded."""
-        self._raw.report_snapshot(member_id, ok)
-        self.kick()
+        self._raft.report_snapshot(member_id, ok)
+        self.schedule_outputs()
 
-    def unreachable(self, member_id: int) -> None:
+    def report_unreachable(self, member_id: int) -> None:
         """Report lost messages to the core, which then probes the member instead of streaming."""
-        self._raw.report_unreachable(member_id)
-        self.kick()
+        self._raft.report_unreachable(member_id)
+        self.schedule_outputs()
 
     def tick(self) -> None:
         """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
-        if self.leads or not self.is_log_full:  # a member that cannot append does not campaign
-            self._raw.tick(int(self._clock.wall_s()))
-        self._moved = True  # the core does not report an aborted transfer
-        self._wanted = True
+        if self.is_leader or not self.is_log_full:  # a member that cannot append does not campaign
+            self._raft.tick(int(self._clock.wall_s()))
+        self._role_may_have_changed = True  # the core does not report an aborted transfer
+        self._has_outputs = True
 
-    def tell_commit(self) -> None:
+    def broadcast_commit(self) -> None:
         """Send the commit index to the followers now, because one of them may be waiting for it."""
-        self._news.told()
-        for message in self._raw.commit_news():
+        self._commit_notifier.cancel_notification()
+        for message in self._raft.take_commit_notices():
             self._send(message)
         self._transport.flush()
 
     def stop(self) -> None:
         """Stop the driver: ignore all further inputs and fail tasks that wait for the log."""
         self._stopped = True
-        if self._grown is not None:
-            self._grown.set_exception(ServerStopped())
-            self._grown.exception()  # mark it as retrieved, since there may be no waiter
-            self._grown = None
-        self._news.stop()
-        self._applying.stop()
+        if self._log_advanced is not None:
+            self._log_advanced.set_exception(ServerStopped())
+            self._log_advanced.exception()  # mark it as retrieved, since there may be no waiter
+            self._log_advanced = None
+        self._commit_notifier.stop()
+        self._apply_batcher.stop()
 
     # --- outputs ----------------------------------------------------------------------------
-    def _turn(self) -> None:
+    def _process_scheduled(self) -> None:
         self._scheduled = False
-        self.take_outputs()
+        self.process_outputs()
 
-    def take_outputs(self) -> None:
+    def process_outputs(self) -> None:
         """Process the core's outputs now. A nested call leaves that to the outer one.
 
         Calling this directly saves a put an event loop iteration, which costs about as much as the
@@ -228,64 +236,64 @@ class Driver:
         if self._processing:
             return
         self._processing = True
-        raw, log = self._raw, self._raw.log
+        raft, log = self._raft, self._raft.log
         try:
-            for _ in range(_ROUNDS_A_TURN):  # outputs may cause new inputs
-                if not self._wanted or self._stopped:
+            for _ in range(_MAX_ROUNDS_PER_ITERATION):  # outputs may cause new inputs
+                if not self._has_outputs or self._stopped:
                     break
-                self._wanted = False
-                if raw.role is Role.LEADER and log.committed > log.applied:
-                    answered = self._applier.committed(raw.term, raw.commit)
+                self._has_outputs = False
+                if raft.role is Role.LEADER and log.committed > log.applied:
+                    resolved = self._applier.apply_own_proposals(raft.term, raft.commit)
                     write_due = self._appends and not self._writing
-                    if answered and log.last < log.offset_in_progress and not write_due:
-                        self._go_on_after_answers()
+                    if resolved and log.last < log.offset_in_progress and not write_due:
+                        self._defer_until_responses_sent()
                         return
                 self._process()
         except Exception as error:  # pragma: no cover - unexpected error
             self._fail(error)
         finally:
             self._processing = False
-        if self._wanted:
-            self.kick()  # yield, or a single member could starve other tasks
+        if self._has_outputs:
+            self.schedule_outputs()  # yield, or a single member could starve other tasks
 
-    def _go_on_after_answers(self) -> None:
+    def _defer_until_responses_sent(self) -> None:
         """Defer the core's outputs by three event loop iterations, unless new inputs arrive.
 
         A response is written to the client's socket at the end of an iteration: this one, the next
         if a task must wake up first, or the one after if it is batched with other responses. Any
         work before that would add to the client's latency.
         """
-        self._wanted = True
-        if not self._put_off:
-            self._put_off = True
+        self._has_outputs = True
+        if not self._is_deferred:
+            self._is_deferred = True
             soon = asyncio.get_running_loop().call_soon
-            soon(soon, soon, self._after_answers)
+            soon(soon, soon, self._process_deferred)
 
-    def _after_answers(self) -> None:
-        self._put_off = False
-        self.take_outputs()
+    def _process_deferred(self) -> None:
+        self._is_deferred = False
+        self.process_outputs()
 
     def _process(self) -> None:
-        raw = self._raw
-        if raw.has_ready():
-            self._take(raw.ready(writes_first=raw.role is not Role.LEADER))
+        raft = self._raft
+        if raft.has_ready():
+            self._handle_ready(raft.ready(writes_first=raft.role is not Role.LEADER))
         elif self._appends:
             self._write()
-        elif raw.commit_untold:
-            self._news.untold()
-        if self._moved:
-            self._moved = False
-            self._leadership.check()
+        elif raft.has_unsent_commit:
+            self._commit_notifier.schedule_notification()
+        if self._role_may_have_changed:
+            self._role_may_have_changed = False
+            self._leadership.check_role()
 
-    def _take(self, ready: Ready) -> None:
+    def _handle_ready(self, ready: Ready) -> None:
         """Carry out one Ready: send its messages, write its entries and apply what is committed."""
         hard_state = ready.hard_state
         if ready.soft_state is not None or (
             hard_state is not None and hard_state.term != self._hard_state.term
         ):
-            self._moved = True
+            self._role_may_have_changed = True
         applies: list[Message] = []
-        answers_reader = False
+        confirms_read = False
         for message in ready.messages:
             if message.to == LOCAL_APPEND_THREAD:
                 self._append(message)
@@ -295,33 +303,37 @@ class Driver:
                 self._snapshots.send(message)
             else:
                 self._send(message)
-                answers_reader |= message.kind is MessageKind.READ_INDEX_RESP
+                confirms_read |= message.kind is MessageKind.READ_INDEX_RESP
         for read in ready.read_states:
-            self._barrier.confirmed(read.context, read.index)
-        changes_members = bool(applies) and change_members(applies)
-        if changes_members or (answers_reader and self._raw.commit_untold):
+            self._barrier.on_read_confirmed(read.context, read.index)
+        changes_members = bool(applies) and has_member_change(applies)
+        if changes_members or (confirms_read and self._raft.has_unsent_commit):
             # A member that learns of its own removal stops, so all others must learn the commit
             # first. And a follower's read waits until the follower has applied the read index.
-            self.tell_commit()
+            self.broadcast_commit()
         self._transport.flush()
         if self._appends:
             self._write()
-        follows = self._raw.role is not Role.LEADER
+        follows = self._raft.role is not Role.LEADER
         if ready.entries and follows:
-            self._wanted = True  # committed entries have not been fetched yet
+            self._has_outputs = True  # committed entries have not been fetched yet
         if applies:
-            more_comes = follows and self._raw.log.last > ready.committed_entries[-1].index
+            more_expected = follows and self._raft.log.last > ready.committed_entries[-1].index
             # Never delay a membership change: a member cannot campaign until it is applied.
-            self._applying.hand_over(applies, more_comes=more_comes and not changes_members)
+            self._apply_batcher.add(applies, more_expected=more_expected and not changes_members)
         if not follows:
-            (self._news.untold if self._raw.commit_untold else self._news.told)()
+            (
+                self._commit_notifier.schedule_notification
+                if self._raft.has_unsent_commit
+                else self._commit_notifier.cancel_notification
+            )()
 
     def _append(self, message: Message) -> None:
         """Queue a storage message for the next write, unless it only raises the commit index."""
         for entry in message.entries:
             while self._removals and self._removals[-1] >= entry.index:
                 self._removals.pop()  # this entry overwrites the removal
-            if entry.kind is not EntryKind.NORMAL and may_remove(entry):
+            if entry.kind is not EntryKind.NORMAL and may_remove_member(entry):
                 self._removals.append(entry.index)
         known = self._hard_state
         if (
@@ -342,19 +354,19 @@ class Driver:
         forgot the commit, it would wait forever for the removed member's vote in a cluster of two.
         """
         if self._removals and message.commit >= self._removals[0]:
-            self._untold[message.to] = message
+            self._withheld[message.to] = message
             message = replace(message, commit=self._removals[0] - 1)
         self._transport.send(message, soon=False)
 
-    def _commit_is_durable(self, index: int) -> None:
+    def _on_commit_durable(self, index: int) -> None:
         """Record a new durable commit index, and resend the messages in which it was withheld."""
         self.durable_commit = max(self.durable_commit, index)
         while self._removals and self._removals[0] <= self.durable_commit:
             self._removals.pop(0)
-        untold, self._untold = self._untold, {}
-        for message in untold.values():
+        withheld, self._withheld = self._withheld, {}
+        for message in withheld.values():
             self._send(message)
-        self.tell_commit()
+        self.broadcast_commit()
 
     # --- the log ----------------------------------------------------------------------------
     def _write(self) -> None:
@@ -373,19 +385,19 @@ class Driver:
                 break
         batches = [batch for message in messages if (batch := self._batch(message)) is not None]
         if not batches:
-            self._stored(messages)
+            self._acknowledge(messages)
             return
         self._submit(messages, batches)
 
     def _submit(self, messages: list[Message], batches: list[AppendBatch]) -> None:
         self._writing = True
         # A quorum can commit without the leader's disk, so a slow write must not block its loop.
-        aside = self.leads and len(self._raw.configuration.voters.ids) > 1
-        future = self._pace.write(batches, aside=aside)
+        force_thread = self.is_leader and len(self._raft.configuration.voters.ids) > 1
+        future = self._log_dispatcher.write(batches, force_thread=force_thread)
         if future.done():  # written inline, so acknowledge without waiting for the next iteration
-            self._written(messages, batches, future)
+            self._on_write_done(messages, batches, future)
         else:
-            future.add_done_callback(partial(self._written, messages, batches))
+            future.add_done_callback(partial(self._on_write_done, messages, batches))
 
     def _batch(self, message: Message) -> AppendBatch | None:
         """Return the log write that ``message`` requires, or None if it requires none yet.
@@ -398,13 +410,16 @@ class Driver:
         self._commit = max(self._commit, message.commit)
         term, vote = (message.term, message.vote) if message.term else (known.term, known.vote)
         elects = term != known.term or vote != known.vote
-        if elects or (message.entries and self._commit - known.commit >= _COMMITS_A_WRITE):
+        if elects or (message.entries and self._commit - known.commit >= _MAX_DURABLE_COMMIT_LAG):
             known = self._hard_state = HardState(term, vote, self._commit)
             return AppendBatch(entries=message.entries, hard_state=known)
         return AppendBatch(entries=message.entries) if message.entries else None
 
-    def _written(
-        self, messages: list[Message], batches: list[AppendBatch], done: asyncio.Future[WriteResult]
+    def _on_write_done(
+        self,
+        messages: list[Message],
+        batches: list[AppendBatch],
+        done: asyncio.Future[LogWriteResult],
     ) -> None:
         self.is_log_full = _lacks_space(done)
         if self.is_log_full:  # ``_writing`` stays set, so that nothing overtakes these batches
@@ -416,7 +431,7 @@ class Driver:
         if result is None:
             return
         try:
-            self._stored(messages, result)
+            self._acknowledge(messages, result)
         except Exception as failure:  # pragma: no cover - unexpected error
             self._fail(failure)
 
@@ -426,11 +441,11 @@ class Driver:
             self._submit(messages, batches)
 
     def _wake_waiters(self) -> None:
-        if self._grown is not None:
-            self._grown.set_result(None)
-            self._grown = None
+        if self._log_advanced is not None:
+            self._log_advanced.set_result(None)
+            self._log_advanced = None
 
-    def _result(self, done: asyncio.Future[WriteResult]) -> WriteResult | None:
+    def _result(self, done: asyncio.Future[LogWriteResult]) -> LogWriteResult | None:
         """Return the result of a log write; None if the write failed or the driver has stopped."""
         if done.cancelled():  # pragma: no cover - shutdown race
             return None
@@ -451,7 +466,7 @@ class Driver:
         self.stop()
         self._tasks.abort(error)
 
-    def _stored(self, messages: list[Message], result: WriteResult | None = None) -> None:
+    def _acknowledge(self, messages: list[Message], result: LogWriteResult | None = None) -> None:
         """Send the acknowledgements of durable ``messages``, first to peers, then to the core.
 
         Peers come first because the leader is waiting. ``result`` is published before the local
@@ -470,10 +485,10 @@ class Driver:
         for message in messages:
             for response in message.responses:
                 if response.to == self._member_id:
-                    self._raw.step(response)
+                    self._raft.step(response)
         self._wake_waiters()
-        self._wanted = True
-        self.take_outputs()
+        self._has_outputs = True
+        self.process_outputs()
 
     async def _install(self, message: Message) -> None:
         """Install a received snapshot, then acknowledge it (invariant "atomic snapshot")."""
@@ -487,7 +502,7 @@ class Driver:
                 await self._store(AppendBatch(hard_state=elected))  # pragma: no cover
             await self._installer.install(message)
             assert message.snapshot is not None
-            self._commit_is_durable(message.snapshot.index)
+            self._on_commit_durable(message.snapshot.index)
             batch = self._batch(message)
             if batch is not None:
                 await self._store(batch)
@@ -496,73 +511,75 @@ class Driver:
             return
         self._writing = False
         if not self._stopped:  # pragma: no branch - shutdown race
-            self._stored([message])
+            self._acknowledge([message])
 
     async def _store(self, batch: AppendBatch) -> None:
-        result = await when_space_allows(lambda: self._pace.write([batch]))
+        result = await retry_while_disk_full(lambda: self._log_dispatcher.write([batch]))
         self._storage.publish(result)
 
-    async def written(self, index: int, *, waits_for_space: bool = True) -> None:
+    async def wait_durable(self, index: int, *, waits_for_space: bool = True) -> None:
         """Wait until the local log is durable up to ``index``, which must be committed.
 
         If ``waits_for_space`` is False, raises DiskFull while the log is full.
         """
-        while self._raw.stable_commit < index:  # a quorum was faster than the local disk
+        while self._raft.stable_commit < index:  # a quorum was faster than the local disk
             if self._stopped:
                 raise ServerStopped
             if self.is_log_full and not waits_for_space:
                 raise DiskFull(path="the log", detail=f"entry {index} is not written yet")
-            self._grown = self._grown or asyncio.get_running_loop().create_future()
-            await asyncio.shield(self._grown)
+            self._log_advanced = self._log_advanced or asyncio.get_running_loop().create_future()
+            await asyncio.shield(self._log_advanced)
 
     async def make_commit_durable(self, index: int) -> None:
         """Wait until the log up to ``index`` and a commit index that covers it are both durable.
 
         ``index`` must be committed. On a full disk this waits for space.
         """
-        await when_space_allows(partial(self.store_commit, index))
+        await retry_while_disk_full(partial(self.store_commit, index))
 
     async def store_commit(self, index: int) -> None:
         """Like ``make_commit_durable``, but raise DiskFull instead of waiting for space."""
         if self.durable_commit >= index:
             return
-        await self.written(index, waits_for_space=False)
+        await self.wait_durable(index, waits_for_space=False)
         future = self._worker.run(lambda: self._storage.store_commit(index))
         future.add_done_callback(partial(self._commit_stored, index))
         await asyncio.shield(future)  # the write must be published even if the caller is cancelled
 
-    def _commit_stored(self, index: int, done: asyncio.Future[WriteResult]) -> None:
+    def _commit_stored(self, index: int, done: asyncio.Future[LogWriteResult]) -> None:
         result = None if _lacks_space(done) else self._result(done)
         if result is None:
             return
         try:
             self._storage.publish(result)
-            self._commit_is_durable(index)
+            self._on_commit_durable(index)
         except Exception as failure:  # pragma: no cover - unexpected error
             self._fail(failure)
 
 
-def _lacks_space(done: asyncio.Future[WriteResult]) -> bool:
+def _lacks_space(done: asyncio.Future[LogWriteResult]) -> bool:
     return not done.cancelled() and isinstance(done.exception(), DiskFull)
 
 
-def explained(member_id: int, error: OwnLogLost | CommittedElsewhere) -> DataOutOfStep:
+def divergence_error(
+    member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict
+) -> DataOutOfStep:
     """Return the error that explains how this member's data diverged, and how to recover."""
-    if isinstance(error, OwnLogLost):
-        found = (
+    if isinstance(error, AcknowledgedEntriesLost):
+        finding = (
             "the data of this member is older than what it has told the others: it has "
             f"acknowledged entry {error.acknowledged}, and its log ends at {error.last}; an older "
             "copy was put back, or the disk has lost writes. Unless it also runs elsewhere, on "
             "newer data,"
         )
     else:
-        found = (
+        finding = (
             "this member has data that the cluster has lost: entries up to "
             f"{error.committed} are committed here, and the others go on without those from "
             f"{error.index} on, because older data was put back there; keep a copy of this data "
             "directory, take from it what is needed (docs/limits.md), then"
         )
     return DataOutOfStep(
-        reason=f"{found} remove this member ('dqlite-py member remove {member_id:x}'), empty its "
+        reason=f"{finding} remove this member ('dqlite-py member remove {member_id:x}'), empty its "
         "data directory and start it again with --server"
     )

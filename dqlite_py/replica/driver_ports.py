@@ -11,40 +11,40 @@ if TYPE_CHECKING:
     from dqlite_py.replica.hosted import HostedDatabase
 
 
-class Applies(Protocol):
+class ApplierPort(Protocol):
     """The receiver of committed entries: an ``EntryApplier`` or a witness."""
 
-    executed: deque[tuple[int, int, HostedDatabase]]
+    own_proposals: deque[tuple[int, int, HostedDatabase]]
 
-    def committed(self, term: int, index: int) -> bool:
+    def apply_own_proposals(self, term: int, index: int) -> bool:
         """Apply this leader's own batches up to ``index``; return whether there were any."""
 
     def submit(self, message: Message) -> None:
         """Apply the committed entries in ``message``, then report that to the Raft core."""
 
 
-class FollowsRole(Protocol):
+class RoleObserver(Protocol):
     """A component that reacts to changes of the Raft role, term or leader."""
 
-    def check(self) -> None:
+    def check_role(self) -> None:
         """React to the current role, term and leader, which may have changed."""
 
 
-class TakesReads(Protocol):
+class ReadIndexListener(Protocol):
     """The receiver of the results of ReadIndex rounds."""
 
-    def confirmed(self, context: bytes, index: int) -> None:
+    def on_read_confirmed(self, context: bytes, index: int) -> None:
         """Release the reads of the round ``context`` as soon as ``index`` is applied."""
 
 
-class SendsSnapshots(Protocol):
+class SnapshotSenderPort(Protocol):
     """The component that transfers the snapshots which the Raft core wants to send."""
 
     def send(self, message: Message) -> None:
         """Transfer the snapshot's files, then send the Raft message itself."""
 
 
-class InstallsSnapshots(Protocol):
+class SnapshotInstallerPort(Protocol):
     """The component that installs received snapshots."""
 
     async def install(self, message: Message) -> None:

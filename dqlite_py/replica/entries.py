@@ -63,7 +63,7 @@ _QUOTA = struct.Struct(">Q")
 _NEW_QUOTA = struct.Struct(">BBQQ")
 
 
-class Stamp(NamedTuple):
+class CommitStamp(NamedTuple):
     """The cluster time at which a leader proposed an entry.
 
     Attributes:
@@ -76,20 +76,20 @@ class Stamp(NamedTuple):
 
     unix_s: float
     is_reliable: bool
-    is_stepped: bool
+    follows_clock_step: bool
 
 
 class FramesEntry(NamedTuple):
     """A log entry with the page images of one SQLite transaction."""
 
-    database: int
+    database_id: int
     term: int
-    previous: int
-    note: bytes
+    previous_index: int
+    metadata: bytes
     frames: bytes
 
 
-class PartEntry(NamedTuple):
+class TransactionPartEntry(NamedTuple):
     """A log entry with part ``number`` (from 0) of a transaction that spans ``total`` entries."""
 
     number: int
@@ -98,53 +98,55 @@ class PartEntry(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class CreateEntry:
+class CreateDatabaseEntry:
     """A log entry that creates a database, and contains its first page."""
 
     name: str
     page_size: int
-    genesis: bytes
+    first_page: bytes
     quota_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class DropEntry:
+class DropDatabaseEntry:
     """A log entry that drops a database."""
 
-    database: int
+    database_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class QuotaEntry:
     """A log entry that changes the size quota of a database."""
 
-    database: int
+    database_id: int
     quota_bytes: int  # 0 means no quota
 
 
-Content = FramesEntry | PartEntry | CreateEntry | DropEntry | QuotaEntry
+EntryContent = (
+    FramesEntry | TransactionPartEntry | CreateDatabaseEntry | DropDatabaseEntry | QuotaEntry
+)
 
 
 def encode_frames(
-    database: int, term: int, previous: int, note: bytes, frames: bytes, *, deltas: bool = False
+    database: int, term: int, previous: int, metadata: bytes, frames: bytes, *, deltas: bool = False
 ) -> bytes:
     """Return the entry data for a transaction; ``frames`` is an encoded FrameBatch.
 
     Older releases refuse an entry that has ``deltas``.
     """
     version = _DELTAS_VERSION if deltas else _VERSION
-    head = _FRAMES_HEAD.pack(_FRAMES_KIND, version, database, term, previous, len(note))
-    return b"".join((head, note, frames))
+    head = _FRAMES_HEAD.pack(_FRAMES_KIND, version, database, term, previous, len(metadata))
+    return b"".join((head, metadata, frames))
 
 
 def encode_part(content: FramesEntry, number: int, total: int) -> bytes:
     """Return the entry data for one part of a multi-part transaction."""
-    database, term, previous, note, frames = content
-    head = _FRAMES_HEAD.pack(_FRAMES_KIND, _PART_VERSION, database, term, previous, len(note))
-    return b"".join((head, _PART.pack(number, total), note, frames))
+    database, term, previous, metadata, frames = content
+    head = _FRAMES_HEAD.pack(_FRAMES_KIND, _PART_VERSION, database, term, previous, len(metadata))
+    return b"".join((head, _PART.pack(number, total), metadata, frames))
 
 
-def encode_void(database: int, term: int) -> bytes:
+def encode_transaction_abort(database: int, term: int) -> bytes:
     """Return the entry data that aborts a database's incomplete multi-part transaction."""
     return encode_part(FramesEntry(database, term, 0, b"", b""), 0, 0)
 
@@ -173,15 +175,15 @@ def with_stamp(data: bytes, unix_us: int, is_reliable: bool, is_stepped: bool) -
     return _STAMP_HEAD.pack(_STAMPED, flags, unix_us) + data
 
 
-def stamp_of(data: bytes) -> Stamp | None:
+def stamp_of(data: bytes) -> CommitStamp | None:
     """Return the commit stamp in a normal entry's data, or None if it has no stamp."""
     if not data.startswith(_STAMPED) or len(data) < _STAMP_HEAD.size:
         return None
     _, flags, unix_us = _STAMP_HEAD.unpack_from(data)
-    return Stamp(unix_us / 1e6, bool(flags & _RELIABLE), bool(flags & _STEPPED))
+    return CommitStamp(unix_us / 1e6, bool(flags & _RELIABLE), bool(flags & _STEPPED))
 
 
-def decode(data: bytes) -> Content | None:
+def decode(data: bytes) -> EntryContent | None:
     """Parse the data of a normal entry. Returns None for a new leader's no-op.
 
     Raises NewerFormat for an unknown version. Any other malformed data raises InvariantBroken: it
@@ -195,7 +197,7 @@ def decode(data: bytes) -> Content | None:
         raise InvariantBroken(detail=f"raft entry that is not whole: {error}") from error
 
 
-def database_of(data: bytes) -> int:
+def database_id_of(data: bytes) -> int:
     """Return the creation index of the database that an entry writes pages to; otherwise 0."""
     at = _content_start(data)
     if len(data) < at + _FRAMES_HEAD.size or data[at] != _FRAMES_KIND:
@@ -207,22 +209,22 @@ def _content_start(data: bytes) -> int:
     return _STAMP_HEAD.size if data.startswith(_STAMPED) else 0
 
 
-def _decode(data: bytes, at: int) -> Content:
+def _decode(data: bytes, at: int) -> EntryContent:
     kind, version = data[at], data[at + 1]
     if kind == _FRAMES_KIND and version == _PART_VERSION:
-        _, _, database, term, previous, note_length = _FRAMES_HEAD.unpack_from(data, at)
+        _, _, database, term, previous, metadata_length = _FRAMES_HEAD.unpack_from(data, at)
         number, count = _PART.unpack_from(data, at + _FRAMES_HEAD.size)
         start = at + _FRAMES_HEAD.size + _PART.size
-        body = start + note_length
+        body = start + metadata_length
         content = FramesEntry(database, term, previous, data[start:body], data[body:])
-        return PartEntry(number, count, content)
+        return TransactionPartEntry(number, count, content)
     if version != _VERSION and (kind, version) != (_FRAMES_KIND, _DELTAS_VERSION):
         newest = {_FRAMES_KIND: _DELTAS_VERSION, _STAMPED_KIND: _STAMPED_VERSION}
         raise NewerFormat(path="raft entry", found=version, supported=newest.get(kind, _VERSION))
     if kind == _FRAMES_KIND:
-        _, _, database, term, previous, note_length = _FRAMES_HEAD.unpack_from(data, at)
+        _, _, database, term, previous, metadata_length = _FRAMES_HEAD.unpack_from(data, at)
         start = at + _FRAMES_HEAD.size
-        body = start + note_length
+        body = start + metadata_length
         return FramesEntry(database, term, previous, data[start:body], data[body:])
     if kind == _CREATE_KIND:
         _, _, page_size, name_length = _CREATE_HEAD.unpack_from(data, at)
@@ -230,9 +232,11 @@ def _decode(data: bytes, at: int) -> Content:
         body = start + name_length
         end = body + page_size
         (quota_bytes,) = _QUOTA.unpack(data[end:]) if data[end:] else (0,)
-        return CreateEntry(data[start:body].decode(), page_size, data[body:end], quota_bytes)
+        return CreateDatabaseEntry(
+            data[start:body].decode(), page_size, data[body:end], quota_bytes
+        )
     if kind == _DROP_KIND:
-        return DropEntry(_DROP.unpack(data[at:])[2])
+        return DropDatabaseEntry(_DROP.unpack(data[at:])[2])
     if kind == _QUOTA_KIND:
         return QuotaEntry(*_NEW_QUOTA.unpack(data[at:])[2:])
     raise InvariantBroken(detail=f"raft entry of unknown kind {kind}")

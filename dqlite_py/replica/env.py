@@ -12,7 +12,7 @@ from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.seams import Clock, Disk, Random, Worker, Workers
+from dqlite_py.seams import Clock, Disk, Random, Worker, WorkerFactory
 
 EventLogger = Callable[[str, dict[str, Any]], None]
 """A function that logs an event, given its message and its structured fields."""
@@ -33,11 +33,11 @@ class ReplicaEnv:
     random: Random
     disk: Disk
     file_disk: Disk  # holds SQLite's files; differs from ``disk`` only in simulations
-    workers: Workers
-    files: Worker  # the thread for file operations other than log writes
+    workers: WorkerFactory
+    file_worker: Worker  # the thread for file operations other than log writes
     log_worker: Worker  # the thread that writes the Raft log
-    report: EventLogger  # logs routine events
-    warn: EventLogger  # logs events that need an operator's attention
+    log_info: EventLogger  # logs routine events
+    log_warning: EventLogger  # logs events that need an operator's attention
     applied: AppliedIndex
     history: CatalogHistory
     tasks: OwnedTasks = field(default_factory=OwnedTasks)

@@ -29,28 +29,28 @@ from dqlite_py.errors import (
 )
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.loop.tenants import TENANT, FairQuota, Tenant
+from dqlite_py.loop.tenants import CURRENT_TENANT, FairQuota, Tenant
 from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import DatabaseRecord
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.databases import DatabaseSet
 from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.file_copy import copy_database_file, failure
+from dqlite_py.replica.file_copy import copy_database_file, copy_error_from
 from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.space import NO_ROOM, require_room
-from dqlite_py.replica.spool import Spool
+from dqlite_py.replica.space import NO_SPACE_ERRNOS, require_temporary_space
+from dqlite_py.replica.spool import ResultSpool
 from dqlite_py.seams import Disk, Worker
 
-Copy = TypeVar("Copy")
+CopyT = TypeVar("Copy")
 
 
 # Each open copy uses as much disk space as its database.
-MOST_COPIES = 2  # for administrators, and the same number for other members
+MAX_OPEN_COPIES = 2  # for administrators, and the same number for other members
 MAX_TENANT_COPIES = 4  # for all tenants together; one tenant may use half of them
 _RETRY_S: Final = 0.05
 CHUNK_BYTES = 256 << 10  # small, because handling a chunk blocks the event loop
-REPLACED_S: Final = 120.0  # long enough to replace a damaged file of a gigabyte
+REPAIR_WAIT_S: Final = 120.0  # long enough to replace a damaged file of a gigabyte
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +62,20 @@ class ClusterCopy:
 
     index: int  # the files reflect exactly the log entries up to this index
     term: int  # the term of that entry
-    changes_from: int  # the first part of a multi-part transaction in progress, or 0
+    partial_transaction_index: int  # the first part of a multi-part transaction in progress, or 0
     files: tuple[tuple[DatabaseRecord, str], ...]  # each database with the path of its copy
     close: Callable[[], None]  # deletes the files in the background
     sha256: Mapping[str, bytes]  # of each file, by path
 
 
-def _found(find: Callable[[], HostedDatabase | None]) -> HostedDatabase:
+def _require_database(find: Callable[[], HostedDatabase | None]) -> HostedDatabase:
     hosted = find()
     if hosted is None:
         raise NoLeader
     return hosted
 
 
-class _Places:
+class _CopySlots:
     """A limit on the open copies of one group of callers."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class _Places:
 
     def take(self) -> Callable[[], None]:
         """Take a slot and return the function that frees it. Raises TooManyRequests."""
-        if self._open >= MOST_COPIES:
+        if self._open >= MAX_OPEN_COPIES:
             raise TooManyRequests
         self._open += 1
         return self._free
@@ -92,7 +92,7 @@ class _Places:
         self._open -= 1
 
 
-class Exporter:
+class DatabaseExporter:
     """Makes point-in-time copies of database files. Event loop only."""
 
     def __init__(
@@ -107,12 +107,12 @@ class Exporter:
         self._storage = storage
         self._checkpointer = checkpointer
         self._directory = f"{env.directory}/{EXPORT_DIRECTORY}"
-        self._for_administrators, self._for_members = _Places(), _Places()
+        self._for_administrators, self._for_members = _CopySlots(), _CopySlots()
         self._for_tenants = FairQuota(MAX_TENANT_COPIES)
-        self._tenant_turn = asyncio.Lock()  # so that a snapshot waits for at most one tenant's copy
+        self._tenant_lock = asyncio.Lock()  # so that a snapshot waits for at most one tenant's copy
         self._number = 0
 
-    async def whole(self, make: Callable[[], Awaitable[Copy]]) -> Copy:
+    async def retry_after_repair(self, make: Callable[[], Awaitable[CopyT]]) -> CopyT:
         """Return the copy made by ``make``; if a file is damaged, retry after its repair.
 
         Raises the original CorruptFile if the repair does not finish within ``REPAIR_WAIT_S``.
@@ -121,11 +121,11 @@ class Exporter:
             try:
                 return await make()
             except CorruptFile as error:
-                hosted = self._databases.with_file(error.path)
+                hosted = self._databases.find_by_path(error.path)
                 if hosted is None:  # pragma: no cover - rare corruption
                     raise
                 try:
-                    await hosted.replaced(error, REPLACED_S)
+                    await hosted.wait_for_repair(error, REPAIR_WAIT_S)
                 except ReadInterrupted:
                     continue
                 except RequestTimeout:
@@ -141,47 +141,49 @@ class Exporter:
         tenant's copy delays etcd's writes, NoLeader if ``find`` returns None, CopyRefused if the
         disk lacks space, or DiskFailed.
         """
-        tenant = TENANT.get()
-        free_place = self._take_place(tenant, for_member=for_member)
+        tenant = CURRENT_TENANT.get()
+        free_slot = self._take_slot(tenant, for_member=for_member)
         checkpointed = self._checkpointed if tenant is None else self._checkpointed_for_tenant
-        may_go_on = None if tenant is None else self._databases.primary_room.is_set
+        may_continue = None if tenant is None else self._databases.primary_wal_capacity.is_set
         self._number += 1
         path = f"{self._directory}/{self._number}"
-        worker = self._env.files
+        worker = self._env.file_worker
         try:
             async with checkpointed(find) as (hosted, index):
                 if find() is not hosted:  # pragma: no cover - concurrent drop
                     raise DatabaseNotFound  # dropped meanwhile, so its file was not checkpointed
-                last_frames = hosted.base_frames
-                worker = hosted.checkpointer
-                size_bytes, digest = await worker.run(partial(self._write, hosted, path, may_go_on))
+                last_write_index = hosted.base_write_index
+                worker = hosted.checkpoint_worker
+                size_bytes, digest = await worker.run(
+                    partial(self._write, hosted, path, may_continue)
+                )
         except BaseException:
             # The job outlives a cancelled caller, so remove the file on the same worker, after it.
-            self._env.tasks.spawn(self._close(path, worker, free_place))
+            self._env.tasks.spawn(self._close(path, worker, free_slot))
             raise
         return DatabaseCopy(
             index,
             size_bytes,
             digest,
             partial(self._read, path),
-            lambda: self._env.tasks.spawn(self._close(path, self._env.files, free_place)),
-            last_frames,
+            lambda: self._env.tasks.spawn(self._close(path, self._env.file_worker, free_slot)),
+            last_write_index,
         )
 
-    def _take_place(self, tenant: Tenant | None, *, for_member: bool) -> Callable[[], None]:
+    def _take_slot(self, tenant: Tenant | None, *, for_member: bool) -> Callable[[], None]:
         if tenant is None:
             return (self._for_members if for_member else self._for_administrators).take()
-        self._for_tenants.take(tenant)
-        return partial(self._for_tenants.give_back, tenant)
+        self._for_tenants.acquire_or_raise(tenant)
+        return partial(self._for_tenants.release, tenant)
 
     @asynccontextmanager
     async def _checkpointed(
         self, find: Callable[[], HostedDatabase | None]
     ) -> AsyncIterator[tuple[HostedDatabase, int]]:
         """Checkpoint a database, and yield it with its new base while other checkpoints wait."""
-        async with self._checkpointer.still():
-            hosted = _found(find)
-            yield hosted, await self._checkpointer.completed_at([hosted])
+        async with self._checkpointer.exclusive():
+            hosted = _require_database(find)
+            yield hosted, await self._checkpointer.checkpoint_until_complete([hosted])
 
     @asynccontextmanager
     async def _checkpointed_for_tenant(
@@ -189,8 +191,8 @@ class Exporter:
     ) -> AsyncIterator[tuple[HostedDatabase, int]]:
         """Like ``_checkpointed``, but wait for the database's readers without holding a lock."""
         while True:
-            async with self._tenant_turn, self._checkpointer.still():
-                hosted = _found(find)
+            async with self._tenant_lock, self._checkpointer.exclusive():
+                hosted = _require_database(find)
                 try:
                     index = await self._checkpointer.checkpoint([hosted])
                 except DiskFull as error:
@@ -206,68 +208,73 @@ class Exporter:
         Raises the same errors as ``copy``. No checkpoint runs meanwhile, so writes wait if they
         fill the WALs.
         """
-        free_place = self._for_administrators.take()
+        free_slot = self._for_administrators.take()
         self._number += 1
-        directory, worker = f"{self._directory}/{self._number}", self._env.files
+        directory, worker = f"{self._directory}/{self._number}", self._env.file_worker
         files, digests = [], {}
         try:
-            async with self._checkpointer.still():
+            async with self._checkpointer.exclusive():
                 if self._databases.primary is None:  # pragma: no cover - no database yet
                     raise NoLeader
-                index = await self._checkpointer.completed_at()
-                term, catalog = self._storage.term(index), self._env.history.at(index).catalog
-                present = self._databases.as_of(catalog)
-                begun = [one.unfinished_at_base[0] for one in present if one.unfinished_at_base]
+                index = await self._checkpointer.checkpoint_until_complete()
+                term, catalog = (
+                    self._storage.term(index),
+                    self._env.history.version_at(index).catalog,
+                )
+                present = self._databases.listed_in(catalog)
+                begun = [
+                    one.partial_indexes_at_base[0] for one in present if one.partial_indexes_at_base
+                ]
                 size_bytes = sum(one.db.size_bytes for one in present)
                 await worker.run(partial(self._prepare, directory, size_bytes))
                 for hosted in present:
                     path = f"{directory}/{hosted.record.file_name}"
-                    worker = hosted.checkpointer
+                    worker = hosted.checkpoint_worker
                     _, digests[path] = await worker.run(partial(self._write, hosted, path))
                     files.append((hosted.record, path))
         except BaseException:
-            self._env.tasks.spawn(self._close(directory, worker, free_place))
+            self._env.tasks.spawn(self._close(directory, worker, free_slot))
             raise
-        close = partial(self._close, directory, self._env.files, free_place)
+        close = partial(self._close, directory, self._env.file_worker, free_slot)
         first = min(begun, default=0)
         return ClusterCopy(
             index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests
         )
 
-    def spool(self, files: Worker) -> Spool:
+    def new_spool(self, files: Worker) -> ResultSpool:
         """Return a new spool for a query result. The worker ``files`` reads and deletes it."""
         self._number += 1
         path = f"{self._directory}/{self._number}"
-        return Spool(self._env.disk, path, files, self._env.tasks.spawn)
+        return ResultSpool(self._env.disk, path, files, self._env.tasks.spawn)
 
     def temporary_directory(self) -> tuple[Disk, str]:
         """Return the disk and an unused path on it. The next start deletes any leftovers."""
         self._number += 1
         return self._env.disk, f"{self._directory}/{self._number}"
 
-    async def _close(self, path: str, worker: Worker, free_place: Callable[[], None]) -> None:
-        free_place()
+    async def _close(self, path: str, worker: Worker, free_slot: Callable[[], None]) -> None:
+        free_slot()
         await worker.run(partial(self._remove, path))
 
     async def _read(self, path: str, offset: int) -> bytes:
-        return await self._env.files.run(partial(self._read_file, path, offset))
+        return await self._env.file_worker.run(partial(self._read_file, path, offset))
 
     def _prepare(self, directory: str, size_bytes: int) -> None:
         """Create a directory for copies, and check that ``size_bytes`` fit into it."""
         try:
             self._env.disk.mkdir(directory)
-            require_room(self._env.disk, directory, size_bytes)
+            require_temporary_space(self._env.disk, directory, size_bytes)
         except OSError as error:
-            raise failure(directory, error) from error
+            raise copy_error_from(directory, error) from error
 
     def _write(
-        self, hosted: HostedDatabase, path: str, may_go_on: Callable[[], bool] | None = None
+        self, hosted: HostedDatabase, path: str, may_continue: Callable[[], bool] | None = None
     ) -> tuple[int, bytes]:
         try:
             self._env.disk.mkdir(path.rpartition("/")[0])
-            return copy_database_file(hosted.db, self._env.disk, path, CHUNK_BYTES, may_go_on)
+            return copy_database_file(hosted.db, self._env.disk, path, CHUNK_BYTES, may_continue)
         except OSError as error:
-            raise failure(path, error) from error
+            raise copy_error_from(path, error) from error
 
     def _read_file(self, path: str, offset: int) -> bytes:
         try:
@@ -286,6 +293,6 @@ class Exporter:
             except NotADirectoryError:
                 self._env.disk.unlink(path)
         except OSError as error:
-            if error.errno not in NO_ROOM:  # otherwise the next start deletes it
+            if error.errno not in NO_SPACE_ERRNOS:  # otherwise the next start deletes it
                 # Not covered: disk error.
                 raise DiskFailed(path=path, detail=str(error)) from error  # pragma: no cover

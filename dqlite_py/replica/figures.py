@@ -3,62 +3,65 @@
 from __future__ import annotations
 
 from dqlite_py.peers.contract import PeerCounters
-from dqlite_py.replica.assembly import Parts
+from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.counters import ReplicaCounters
 
 
-class Figures:
+class ReplicaStats:
     """A read-only view of the replica's counters and gauges. Event loop only."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
+    def __init__(self, components: ReplicaComponents) -> None:
+        self._components = components
 
     @property
     def counters(self) -> ReplicaCounters:
         """The totals that the replica's components have counted since the start."""
-        return self._parts.counters
+        return self._components.counters
 
     @property
     def leader_changes_seen(self) -> int:
         """How often this member has seen a new leader."""
-        return self._parts.leadership.changes_seen
+        return self._components.leadership.leader_changes_seen
 
     @property
     def pending_writes(self) -> int:
         """The number of writes to the primary database that are queued or not yet committed."""
-        pipeline = self._parts.leadership.pipeline
-        return pipeline.pending if pipeline is not None else 0
+        pipeline = self._components.leadership.primary_pipeline
+        return pipeline.pending_commands if pipeline is not None else 0
 
     @property
-    def reads_failed(self) -> int:
+    def timed_out_reads(self) -> int:
         """The number of linearizable reads that timed out waiting for their ReadIndex round."""
-        return self._parts.barrier.failed
+        return self._components.read_barrier.timed_out_reads
 
     @property
-    def reads_slow(self) -> int:
+    def retried_read_rounds(self) -> int:
         """The number of times that a ReadIndex round was resent for lack of a response."""
-        return self._parts.barrier.slow
+        return self._components.read_barrier.retried_rounds
 
     @property
-    def reads_under_way(self) -> int:
+    def reads_in_progress(self) -> int:
         """The number of reads of the primary database that are running now."""
-        hosted = self._parts.databases.primary
-        return 0 if hosted is None else hosted.db.reads_under_way
+        hosted = self._components.databases.primary
+        return 0 if hosted is None else hosted.db.active_reads
 
     @property
     def log_bytes_written(self) -> int:
         """The number of bytes appended to the Raft log since the start."""
-        return self._parts.storage.bytes_written
+        return self._components.storage.bytes_written
 
-    def peers(self) -> dict[int, PeerCounters]:
+    def peer_counters(self) -> dict[int, PeerCounters]:
         """Return the transport's counters for each current peer, by member id."""
-        found = self._parts.transport.counters.peers
-        return {member_id: found[member_id] for member_id in sorted(self._parts.transport.peers())}
+        counters = self._components.transport.counters.peers
+        return {
+            member_id: counters[member_id]
+            for member_id in sorted(self._components.transport.peer_ids())
+        }
 
-    def timeouts_wanted_ms(self) -> dict[int, int]:
+    def recommended_election_timeouts_ms(self) -> dict[int, int]:
         """Return the election timeout that each peer's RTT requires; 0 if no change is needed."""
-        return self._parts.distances.wanted_ms()
+        return self._components.peer_latency.recommended_timeouts_ms()
 
-    def connected(self) -> frozenset[int]:
+    def connected_peers(self) -> frozenset[int]:
         """Return the ids of the peers to which this member is connected."""
-        return self._parts.transport.connected()
+        return self._components.transport.connected_peers()

@@ -8,24 +8,24 @@ from hashlib import sha256
 from typing import Final
 
 from dqlite_py.errors import CopyRefused, DiskFailed, TooManyRequests
-from dqlite_py.replica.space import NO_ROOM, require_room
+from dqlite_py.replica.space import NO_SPACE_ERRNOS, require_temporary_space
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.sqlite.database import Database
 
 # A large file is synced each time it has grown by this much. The log's fsync may have to wait for
 # all unwritten data on the file system, which can take a second for a gigabyte.
-PACE_BYTES: Final = 2 << 20
+SYNC_INTERVAL_BYTES: Final = 2 << 20
 
 
-def keep_pace(file: DiskFile, size_bytes: int, added_bytes: int) -> None:
+def sync_periodically(file: DiskFile, size_bytes: int, added_bytes: int) -> None:
     """Sync a growing file whenever its size passes a multiple of ``SYNC_INTERVAL_BYTES``."""
-    if size_bytes // PACE_BYTES != (size_bytes - added_bytes) // PACE_BYTES:
+    if size_bytes // SYNC_INTERVAL_BYTES != (size_bytes - added_bytes) // SYNC_INTERVAL_BYTES:
         file.fdatasync()
 
 
-def failure(path: str, error: OSError) -> CopyRefused | DiskFailed:
+def copy_error_from(path: str, error: OSError) -> CopyRefused | DiskFailed:
     """Convert an OSError during a copy: CopyRefused for a full disk, otherwise DiskFailed."""
-    if error.errno in NO_ROOM:
+    if error.errno in NO_SPACE_ERRNOS:
         return CopyRefused()
     return DiskFailed(path=path, detail=str(error))
 
@@ -43,7 +43,7 @@ def copy_database_file(
     for the log. Raises TooManyRequests as soon as ``may_continue`` returns False.
     """
     digest, size_bytes = sha256(), 0
-    require_room(disk, path.rpartition("/")[0], database.size_bytes)
+    require_temporary_space(disk, path.rpartition("/")[0], database.size_bytes)
 
     def write(chunk: bytes) -> None:
         nonlocal size_bytes
@@ -52,8 +52,8 @@ def copy_database_file(
         file.pwrite(chunk, size_bytes)
         digest.update(chunk)
         size_bytes += len(chunk)
-        keep_pace(file, size_bytes, len(chunk))
+        sync_periodically(file, size_bytes, len(chunk))
 
     with closing(disk.open(path, create=True)) as file:
-        database.copy_image(write, chunk_bytes)
+        database.copy_file(write, chunk_bytes)
     return size_bytes, digest.digest()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 
-class FormatGate:
+class LogFormatGate:
     """Opens once all members have supported a log format for the whole downgrade window.
 
     Attributes:
@@ -16,11 +16,11 @@ class FormatGate:
 
     def __init__(self, window_s: float) -> None:
         self.is_open = False
-        self.has_begun = False
+        self.is_format_in_use = False
         self._window_s = window_s
         self._opens_s = math.inf
 
-    def update(self, now_s: float, *, all_read: bool, has_older: bool) -> None:
+    def update(self, now_s: float, *, all_support: bool, has_older: bool) -> None:
         """Open or close the gate.
 
         Args:
@@ -29,9 +29,9 @@ class FormatGate:
             has_older: whether a member is known not to read it.
         """
         if has_older:
-            self.has_begun = False  # that member's upgrade starts a new window
-        if has_older or not all_read:
+            self.is_format_in_use = False  # that member's upgrade starts a new window
+        if has_older or not all_support:
             self.is_open, self._opens_s = False, math.inf
         elif not self.is_open:
             self._opens_s = min(self._opens_s, now_s + self._window_s)
-            self.is_open = self.has_begun or now_s >= self._opens_s
+            self.is_open = self.is_format_in_use or now_s >= self._opens_s

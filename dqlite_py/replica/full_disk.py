@@ -13,7 +13,7 @@ T = TypeVar("T")
 SPACE_RETRY_S: Final = 0.5
 
 
-async def when_space_allows(operation: Callable[[], Awaitable[T]]) -> T:
+async def retry_while_disk_full(operation: Callable[[], Awaitable[T]]) -> T:
     """Run ``operation`` until it does not raise DiskFull, and return its result.
 
     Each attempt must write everything that it syncs: a failed sync may have lost the data.

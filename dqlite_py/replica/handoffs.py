@@ -13,33 +13,33 @@ from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.raft import RawNode, Role
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.membership import Membership
-from dqlite_py.replica.reachability import PATIENCE_S, Neighbours
+from dqlite_py.replica.membership import MembershipChanger
+from dqlite_py.replica.reachability import UNREACHABLE_GRACE_S, PeerView
 from dqlite_py.replica.space import SpaceReport
 
 _ALL_FULL_PAUSE_S: Final = 60.0  # between transfers; reports do not show an exhausted disk quota
-_STANDS_STILL_S: Final = 3.0  # shorter than the request timeout
+_STALL_TIMEOUT_S: Final = 3.0  # shorter than the request timeout
 
 
-class FullLeader:
+class FullDiskHandoff:
     """Transfers leadership when the leader's full disk blocks work that another server could do."""
 
     def __init__(
         self,
         env: ReplicaEnv,
-        raw: RawNode,
-        driver: Driver,
+        raft: RawNode,
+        driver: RaftDriver,
         checkpointer: Checkpointer,
         databases: DatabaseSet,
-        membership: Membership,
+        membership: MembershipChanger,
         reports: Callable[[], Mapping[int, SpaceReport]],
     ) -> None:
         """``reports`` returns the latest free-space report of each member."""
         self._env = env
-        self._raw = raw
+        self._raft = raft
         self._driver = driver
         self._reports = reports
         self._checkpointer = checkpointer
@@ -47,32 +47,34 @@ class FullLeader:
         self._membership = membership
         self._tried_s = -math.inf
 
-    def check(self) -> None:
+    def transfer_if_blocked(self) -> None:
         """Start a leadership transfer if it may help. Call this every tick."""
-        raw = self._raw
-        if raw.role is not Role.LEADER:
+        raft = self._raft
+        if raft.role is not Role.LEADER:
             return
-        is_blocked = self._checkpointer.lacks_space and not self._databases.room.is_set()
-        cannot_log = self._driver.is_log_full and raw.stable_commit < raw.commit
-        cannot_apply = self._databases.waiting_for_space and raw.applied < raw.commit
+        is_blocked = self._checkpointer.lacks_space and not self._databases.wal_capacity.is_set()
+        cannot_log = self._driver.is_log_full and raft.stable_commit < raft.commit
+        cannot_apply = self._databases.operations_waiting_for_space and raft.applied < raft.commit
         if cannot_log or cannot_apply:
-            pause_s = _STANDS_STILL_S
-        elif is_blocked and not self._without_space().issuperset(self._membership.other_servers()):
+            pause_s = _STALL_TIMEOUT_S
+        elif is_blocked and not self._full_members().issuperset(
+            self._membership.other_server_ids()
+        ):
             pause_s = _ALL_FULL_PAUSE_S
         else:
             return
         if self._env.clock.now_s() - self._tried_s >= pause_s:
             self._tried_s = self._env.clock.now_s()
-            self._env.tasks.spawn(self._hand_over())
+            self._env.tasks.spawn(self._transfer_leadership())
 
-    def _without_space(self) -> set[int]:
+    def _full_members(self) -> set[int]:
         return {key for key, report in self._reports().items() if report.available_bytes <= 0}
 
-    async def _hand_over(self) -> None:
-        await self._membership.lead_elsewhere(0, avoid=self._without_space())
+    async def _transfer_leadership(self) -> None:
+        await self._membership.try_transfer_leadership(0, avoid=self._full_members())
 
 
-class StandingDisk:
+class StalledDiskHandoff:
     """Transfers leadership when the leader's disk has stalled and blocks the whole cluster.
 
     The followers can commit without the leader's disk until its virtual WALs are full, or until a
@@ -81,32 +83,38 @@ class StandingDisk:
     """
 
     def __init__(
-        self, env: ReplicaEnv, raw: RawNode, room: asyncio.Event, membership: Membership
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        wal_capacity: asyncio.Event,
+        membership: MembershipChanger,
     ) -> None:
         self._env = env
-        self._raw = raw
-        self._room = room
+        self._raft = raft
+        self._wal_capacity = wal_capacity
         self._membership = membership
-        self._written = 0
+        self._durable_index = 0
         self._since_s = 0.0
 
-    def check(self) -> None:
+    def transfer_if_stalled(self) -> None:
         """Start a leadership transfer if the log has stalled for too long. Call this every tick."""
-        raw, now_s = self._raw, self._env.clock.now_s()
-        written = raw.stable_commit
-        is_behind = raw.role is Role.LEADER and written == self._written < raw.commit
-        if not is_behind or (self._room.is_set() and self._env.applied.index == raw.commit):
-            self._written, self._since_s = written, now_s
-        elif now_s - self._since_s >= _STANDS_STILL_S:
+        raft, now_s = self._raft, self._env.clock.now_s()
+        written = raft.stable_commit
+        is_behind = raft.role is Role.LEADER and written == self._durable_index < raft.commit
+        if not is_behind or (
+            self._wal_capacity.is_set() and self._env.applied.index == raft.commit
+        ):
+            self._durable_index, self._since_s = written, now_s
+        elif now_s - self._since_s >= _STALL_TIMEOUT_S:
             self._since_s = now_s  # retry later if the transfer fails
-            self._env.warn("the disk of the leader stands still", {"log_ends": written})
-            self._env.tasks.spawn(self._lead_elsewhere())
+            self._env.log_warning("the disk of the leader stands still", {"log_ends": written})
+            self._env.tasks.spawn(self._transfer_leadership())
 
-    async def _lead_elsewhere(self) -> None:
-        await self._membership.lead_elsewhere(0)
+    async def _transfer_leadership(self) -> None:
+        await self._membership.try_transfer_leadership(0)
 
 
-class UnansweredLeader:
+class OneWayLinkHandoff:
     """Transfers leadership when a follower receives the leader's messages but cannot respond.
 
     A follower of an older release dials a leader that has moved at its old address. The new address
@@ -117,51 +125,53 @@ class UnansweredLeader:
     def __init__(
         self,
         env: ReplicaEnv,
-        neighbours: Neighbours,
+        peer_view: PeerView,
         leadership: Leadership,
-        membership: Membership,
+        membership: MembershipChanger,
     ) -> None:
         self._env = env
-        self._neighbours = neighbours
+        self._peer_view = peer_view
         self._leadership = leadership
         self._membership = membership
         self._since_s: dict[int, float] = {}
         # One transfer per member, as the next leader may have moved too.
-        self._helped: set[int] = set()
+        self._handled: set[int] = set()
 
-    def check(self) -> None:
+    def transfer_if_one_way(self) -> None:
         """Start a leadership transfer if a link stays one-way. Call this every tick."""
-        deaf = self._unanswering() if self._leadership.serving else set()
+        one_way = self._one_way_members() if self._leadership.is_serving else set()
         now_s = self._env.clock.now_s()
-        self._since_s = {one: self._since_s.get(one, now_s) for one in deaf}
+        self._since_s = {one: self._since_s.get(one, now_s) for one in one_way}
         for member_id, since_s in self._since_s.items():
-            if now_s - since_s >= PATIENCE_S and member_id not in self._helped:
-                self._helped.add(member_id)
-                self._env.tasks.spawn(self._step_aside(member_id))
+            if now_s - since_s >= UNREACHABLE_GRACE_S and member_id not in self._handled:
+                self._handled.add(member_id)
+                self._env.tasks.spawn(self._transfer_leadership(member_id))
                 return
 
-    def _unanswering(self) -> set[int]:
-        transport = self._neighbours.transport
-        silent = transport.connected() - transport.inbound_members()
-        if not silent or self._neighbours.spoken_by_all() >= FeatureVersion.INTRODUCTIONS:
+    def _one_way_members(self) -> set[int]:
+        transport = self._peer_view.transport
+        silent = transport.connected_peers() - transport.inbound_members()
+        if not silent or self._peer_view.common_protocol_version() >= FeatureVersion.PEER_INFO:
             return set()
         return set(silent)
 
-    async def _step_aside(self, member_id: int) -> None:
-        progress = self._neighbours.raw.progress
-        answering = self._neighbours.transport.inbound_members()
-        heirs = [
+    async def _transfer_leadership(self, member_id: int) -> None:
+        progress = self._peer_view.raft.progress
+        answering = self._peer_view.transport.inbound_members()
+        candidates = [
             member.id
-            for member in self._neighbours.catalog.members
+            for member in self._peer_view.catalog.members
             if not (member.is_learner or member.is_witness)
             and member.id in answering
             and member.id in progress
         ]
-        if not heirs:  # pragma: no cover - no reachable voter
+        if not candidates:  # pragma: no cover - no reachable voter
             return
-        self._env.report(
+        self._env.log_info(
             "leadership is offered: a member of an older version can not answer this one",
             {"peer": f"{member_id:x}"},
         )
         with suppress(NotLeader, BadLeaderTransferee, RequestTimeout):
-            await self._membership.hand_over(max(heirs, key=lambda heir: progress[heir].match))
+            await self._membership.transfer_leadership(
+                max(candidates, key=lambda candidate: progress[candidate].match)
+            )

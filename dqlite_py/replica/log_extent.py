@@ -12,7 +12,7 @@ import msgpack
 from dqlite_py.raft import RawNode
 from dqlite_py.records import dataclass
 
-METHOD: Final = "log.extent"
+LOG_EXTENT_CALL: Final = "log.extent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,15 +25,15 @@ class LogExtent:
     last_term: int
 
     @property
-    def position(self) -> tuple[int, int]:
+    def recency_key(self) -> tuple[int, int]:
         """The sort key by which Raft decides which of two logs is more up to date."""
         return self.last_term, self.last_index
 
 
-def encode(raw: RawNode) -> bytes:
+def encode(raft: RawNode) -> bytes:
     """Return the response to ``LOG_EXTENT_CALL`` for the log of the given Raft core."""
-    start, last = raw.log.first_index() - 1, raw.last_index
-    fields = [start, raw.log.term_or_zero(start), last, raw.log.term_or_zero(last)]
+    start, last = raft.log.first_index() - 1, raft.last_index
+    fields = [start, raft.log.term_or_zero(start), last, raft.log.term_or_zero(last)]
     response: bytes = msgpack.packb(fields)
     return response
 

@@ -14,41 +14,45 @@ from dqlite_py.replica.full_disk import SPACE_RETRY_S
 _STEP_PAUSE_S: Final = 0.01
 
 
-class NextSegment:
+class LogPreallocator:
     """Preallocates the next log segment in small steps, and refills the disk reserve."""
 
     def __init__(self, env: ReplicaEnv, storage: RaftStorage) -> None:
         self._env = env
         self._storage = storage
-        self._grows = False
+        self._is_allocating = False
         self.lacks_space = False  # for the segment or for the reserve
 
-    def check(self) -> None:
+    def allocate_if_needed(self) -> None:
         """Start allocating if the spare segment or the reserve is missing. Call this every tick."""
-        if not self._grows and not (self._storage.has_spare() and self._storage.reserve.is_whole):
-            self._grows = True
-            self._env.tasks.spawn(self._grow())
+        if not self._is_allocating and not (
+            self._storage.has_spare() and self._storage.reserve.is_fully_allocated
+        ):
+            self._is_allocating = True
+            self._env.tasks.spawn(self._allocate())
 
-    async def _grow(self) -> None:
-        refilled = self._storage.reserve.is_whole or await self._has_space(self._refill)
-        prepared = await self._has_space(self._prepare)
+    async def _allocate(self) -> None:
+        refilled = self._storage.reserve.is_fully_allocated or await self._try_allocate(
+            self._refill
+        )
+        prepared = await self._try_allocate(self._prepare)
         if not (refilled and prepared):
             await asyncio.sleep(SPACE_RETRY_S)
         elif self.lacks_space:
             self.lacks_space = False
-            self._env.warn("the reserve of disk space is complete again", {})
-        self._grows = False
+            self._env.log_warning("the reserve of disk space is complete again", {})
+        self._is_allocating = False
 
     async def _refill(self) -> None:
-        await self._env.files.run(self._storage.reserve.refill)
+        await self._env.file_worker.run(self._storage.reserve.refill)
 
     async def _prepare(self) -> None:
-        more = await self._env.files.run(self._storage.prepare)
+        more = await self._env.file_worker.run(self._storage.prepare_spare)
         while more:
             await asyncio.sleep(_STEP_PAUSE_S)
-            more = await self._env.files.run(self._storage.prepare)
+            more = await self._env.file_worker.run(self._storage.prepare_spare)
 
-    async def _has_space(self, allocate: Callable[[], Awaitable[None]]) -> bool:
+    async def _try_allocate(self, allocate: Callable[[], Awaitable[None]]) -> bool:
         try:
             await allocate()
         except DiskFull as error:
@@ -56,6 +60,6 @@ class NextSegment:
                 self.lacks_space = True
                 remedy = "free some space, or drop a database; no restart is needed"
                 fields = {"path": error.path, "detail": error.detail, "remedy": remedy}
-                self._env.warn("the disk is full; this member runs on its reserve", fields)
+                self._env.log_warning("the disk is full; this member runs on its reserve", fields)
             return False
         return True

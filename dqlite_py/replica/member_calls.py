@@ -13,14 +13,14 @@ from dqlite_py.errors import RequestTimeout
 from dqlite_py.replica.catalog import pack_member, unpack_member
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.membership import Membership
-from dqlite_py.replica.routing import Router
+from dqlite_py.replica.membership import MembershipChanger
+from dqlite_py.replica.routing import LeaderRouter
 
 MemberIdFactory = Callable[[Sequence[str], float, Iterable[int]], int]
 """A function that derives a new member's id from its peer URLs, the time and the ids in use."""
 
 
-class MemberCalls:
+class MembershipCalls:
     """Sends membership requests to the leader, and serves them there. Event loop only.
 
     The leader's response starts with its applied index, which the caller waits for.
@@ -30,8 +30,8 @@ class MemberCalls:
     def __init__(
         self,
         env: ReplicaEnv,
-        router: Router,
-        membership: Membership,
+        router: LeaderRouter,
+        membership: MembershipChanger,
         make_member_id: MemberIdFactory,
     ) -> None:
         self._env = env
@@ -46,14 +46,14 @@ class MemberCalls:
 
     async def _change(self, method: str, payload: Any) -> bytes:
         data = msgpack.packb(payload)
-        answer = await self._router.call_leader(method, data, self._env.limits.request_timeout_s)
-        index = int.from_bytes(answer[:8], "big")
+        response = await self._router.call_leader(method, data, self._env.limits.request_timeout_s)
+        index = int.from_bytes(response[:8], "big")
         try:
             async with asyncio.timeout(self._env.limits.request_timeout_s):
                 await self._env.applied.wait(index)
         except TimeoutError:  # pragma: no cover - timeout
             raise RequestTimeout from None
-        return answer[8:]
+        return response[8:]
 
     def _reply(self, body: bytes = b"") -> bytes:
         return self._env.applied.index.to_bytes(8, "big") + body
@@ -68,14 +68,14 @@ class MemberCalls:
         is_witness: bool = False,
     ) -> Member:
         """Add a member. As in etcd, its id is derived from its peer URLs and the current time."""
-        asked = [list(peer_urls), is_learner, name, token_id, *([True] if is_witness else [])]
-        answer = await self._change("member.add", asked)
-        return unpack_member(msgpack.unpackb(answer))
+        request = [list(peer_urls), is_learner, name, token_id, *([True] if is_witness else [])]
+        response = await self._change("member.add", request)
+        return unpack_member(msgpack.unpackb(response))
 
     async def _serve_add(self, payload: bytes) -> bytes:
         peer_urls, is_learner, name, token_id, *witness = msgpack.unpackb(payload)
         catalog = self._env.history.latest.catalog
-        taken = [*catalog.removed, *(m.id for m in catalog.members)]
+        taken = [*catalog.removed_member_ids, *(m.id for m in catalog.members)]
         member_id = self._make_member_id(peer_urls, self._env.clock.wall_s(), taken)
         member = Member(member_id, name, tuple(peer_urls), (), is_learner, is_witness=bool(witness))
         member = await self._membership.add(member, token_id)
@@ -134,5 +134,5 @@ class MemberCalls:
         )
 
     async def _serve_transfer(self, payload: bytes) -> bytes:
-        await self._membership.hand_over(msgpack.unpackb(payload))
+        await self._membership.transfer_leadership(msgpack.unpackb(payload))
         return b""

@@ -23,16 +23,16 @@ from dqlite_py.records import dataclass
 from dqlite_py.replica.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.contract import Member
 
-LACKS = b"lacks"  # a witness has trimmed entries that a server lacks
-UNKNOWN = b"unknown"  # a witness does not know some server's match index
+COVERAGE_INCOMPLETE = b"lacks"  # a witness has trimmed entries that a server lacks
+COVERAGE_UNKNOWN = b"unknown"  # a witness does not know some server's match index
 _VERSION = 1
 # The limit on learners that wait for promotion. Each costs the leader periodic connection attempts,
 # but the limit is generous so that a server that never starts does not block others.
-_NEWCOMERS_MAX = 32
+_MAX_JOINING_LEARNERS = 32
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeContext:
+class MemberChangeContext:
     """The data that a membership-change entry carries in addition to Raft's ConfChange."""
 
     request_id: bytes
@@ -40,20 +40,22 @@ class ChangeContext:
     token_id: str
 
 
-def encode_context(context: ChangeContext) -> bytes:
+def encode_change_context(context: MemberChangeContext) -> bytes:
     """Serialize the context of a membership change for its log entry."""
     member = pack_member(context.member) if context.member is not None else None
     data: bytes = msgpack.packb([_VERSION, context.request_id, member, context.token_id])
     return data
 
 
-def decode_context(data: bytes) -> ChangeContext:
+def decode_change_context(data: bytes) -> MemberChangeContext:
     """Parse the context of a membership change."""
     _, request_id, member, token_id = msgpack.unpackb(data)
-    return ChangeContext(request_id, unpack_member(member) if member else None, token_id)
+    return MemberChangeContext(request_id, unpack_member(member) if member else None, token_id)
 
 
-def apply_change(catalog: Catalog, change: ConfChange, context: ChangeContext) -> Catalog:
+def apply_member_change(
+    catalog: Catalog, change: ConfChange, context: MemberChangeContext
+) -> Catalog:
     """Return the catalog after ``change``. The result is identical on every member."""
     if change.kind is ConfChangeKind.REMOVE_NODE:
         return catalog.without_member(change.node_id)
@@ -67,13 +69,13 @@ def apply_change(catalog: Catalog, change: ConfChange, context: ChangeContext) -
         member = replace(
             member,
             stays_learner=known.stays_learner,
-            let_in=known.let_in,
+            is_self_joined=known.is_self_joined,
             is_witness=known.is_witness,
         )
     return catalog.with_member(member)
 
 
-def as_newcomer(member: Member) -> Member:
+def as_new_learner(member: Member) -> Member:
     """Return the learner record with which a new member starts.
 
     A member with a name is a server that is joining by itself, and will be promoted. A member
@@ -81,25 +83,25 @@ def as_newcomer(member: Member) -> Member:
     """
     joins = bool(member.name)
     stays = member.is_learner and not joins
-    return replace(member, is_learner=True, stays_learner=stays, let_in=joins)
+    return replace(member, is_learner=True, stays_learner=stays, is_self_joined=joins)
 
 
-def check_add(catalog: Catalog, member: Member, learners_max: int) -> None:
+def validate_add(catalog: Catalog, member: Member, max_learners: int) -> None:
     """Raise etcd's error if the new learner ``member`` must not be added.
 
     ``max_learners`` limits only the learners that are not promoted automatically.
     """
-    if catalog.member(member.id) is not None or member.id in catalog.removed:
+    if catalog.member(member.id) is not None or member.id in catalog.removed_member_ids:
         raise MemberExists
     taken = {url for m in catalog.members for url in m.peer_urls}
     if taken & set(member.peer_urls):
         raise PeerUrlExists
     alike = sum(m.is_learner and m.stays_learner is member.stays_learner for m in catalog.members)
-    if alike >= (learners_max if member.stays_learner else _NEWCOMERS_MAX):
+    if alike >= (max_learners if member.stays_learner else _MAX_JOINING_LEARNERS):
         raise TooManyLearners
 
 
-def check_promote(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> Member:
+def validate_promote(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> Member:
     """Return the learner's record, or raise etcd's error if it must not be promoted."""
     member = catalog.member(member_id)
     if member is None:
@@ -109,13 +111,13 @@ def check_promote(catalog: Catalog, member_id: int, reachable: Callable[[int], b
     voters = [m for m in catalog.members if not m.is_learner]
     _check_majority(
         len(voters) + 1,
-        started=sum(_started(m) for m in voters) + 1,  # the learner has caught up
+        started=sum(_has_started(m) for m in voters) + 1,  # the learner has caught up
         reachable=sum(reachable(m.id) for m in (*voters, member)),
     )
     return member
 
 
-def check_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> None:
+def validate_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> None:
     """Raise etcd's error if the member must not be removed."""
     member = catalog.member(member_id)
     if member is None:
@@ -125,7 +127,7 @@ def check_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bo
     rest = [m for m in catalog.members if not m.is_learner and m.id != member_id]
     _check_majority(
         len(rest),
-        started=sum(_started(m) for m in rest),
+        started=sum(_has_started(m) for m in rest),
         reachable=sum(reachable(m.id) for m in rest),
     )
 
@@ -139,14 +141,14 @@ def _check_majority(voters: int, *, started: int, reachable: int) -> None:
         raise UnhealthyCluster
 
 
-def _started(member: Member) -> bool:
+def _has_started(member: Member) -> bool:
     return bool(member.name)
 
 
 _SCAN_BYTES: Final = 4 << 20
 
 
-def change_members(applies: Sequence[Message]) -> bool:
+def has_member_change(applies: Sequence[Message]) -> bool:
     """Return whether any of these committed entries is a membership change."""
     for message in applies:
         for entry in message.entries:
@@ -155,7 +157,7 @@ def change_members(applies: Sequence[Message]) -> bool:
     return False
 
 
-def may_remove(entry: Entry) -> bool:
+def may_remove_member(entry: Entry) -> bool:
     """Return whether an entry may remove a member, which includes ending a joint configuration."""
     if entry.kind is EntryKind.NORMAL:
         return False
@@ -163,12 +165,12 @@ def may_remove(entry: Entry) -> bool:
     return not isinstance(change, ConfChange) or change.kind is ConfChangeKind.REMOVE_NODE
 
 
-def removals_in_log(storage: RaftStorage, commit: int) -> list[int]:
+def uncommitted_removal_indexes(storage: RaftStorage, commit: int) -> list[int]:
     """Return the indexes of the entries after ``commit`` that may remove a member."""
     first, end = max(commit + 1, storage.first_index()), storage.last_index() + 1
-    found = []
+    indexes = []
     while first < end:
         entries = storage.entries(first, end, _SCAN_BYTES)
-        found += [entry.index for entry in entries if may_remove(entry)]
+        indexes += [entry.index for entry in entries if may_remove_member(entry)]
         first = entries[-1].index + 1
-    return found
+    return indexes

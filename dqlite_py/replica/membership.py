@@ -32,43 +32,45 @@ from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped, RawNode, Role
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.member_changes import (
-    LACKS,
-    UNKNOWN,
-    ChangeContext,
-    as_newcomer,
-    check_add,
-    check_promote,
-    check_remove,
-    encode_context,
+    COVERAGE_INCOMPLETE,
+    COVERAGE_UNKNOWN,
+    MemberChangeContext,
+    as_new_learner,
+    encode_change_context,
+    validate_add,
+    validate_promote,
+    validate_remove,
 )
 
 _REQUEST_ID_BYTES = 16
-_LOOKS_A_TICK = 10  # while waiting for a condition
+_POLLS_PER_TICK = 10  # while waiting for a condition
 
 
-class Membership:
+class MembershipChanger:
     """Performs membership changes and leadership transfers on the leader. Event loop only."""
 
     def __init__(
         self,
         env: ReplicaEnv,
-        raw: RawNode,
-        driver: Driver,
+        raft: RawNode,
+        driver: RaftDriver,
         leadership: Leadership,
         transport: PeerTransport,
     ) -> None:
         self._env = env
-        self._raw = raw
+        self._raft = raft
         self._driver = driver
         self._leadership = leadership
         self._transport = transport
-        self._turn = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
         self._waiting: dict[bytes, asyncio.Future[None]] = {}
-        self.witness_covers: bool | None = True  # as the witness last reported; None if unknown
+        self.witness_covers_servers: bool | None = (
+            True  # as the witness last reported; None if unknown
+        )
 
     def _catalog(self) -> Catalog:
         return self._env.history.latest.catalog
@@ -78,10 +80,10 @@ class Membership:
 
         A future voter is promoted later, so that writes continue while it catches up.
         """
-        newcomer = as_newcomer(member)
+        newcomer = as_new_learner(member)
 
         def check() -> Member:
-            check_add(self._catalog(), newcomer, self._env.limits.learners_max)
+            validate_add(self._catalog(), newcomer, self._env.limits.max_learners)
             if not member.is_learner:
                 self._check_healthy()
             return newcomer
@@ -97,15 +99,15 @@ class Membership:
         and in a cluster of two the other member could neither learn of the commit nor win an
         election.
         """
-        heard = await self._hear_those_who_stay(member_id)
+        active = await self._confirm_remaining_voters(member_id)
 
-        def there(voter: int) -> bool:
-            return voter in heard and self._is_reachable(voter)
+        def is_available(voter: int) -> bool:
+            return voter in active and self._is_reachable(voter)
 
         def check() -> None:
-            check_remove(self._catalog(), member_id, there)
+            validate_remove(self._catalog(), member_id, is_available)
             if member_id == self._env.member_id:
-                self._hand_over(there)
+                self._begin_transfer(is_available)
                 raise NotLeader
 
         await self._change(ConfChangeKind.REMOVE_NODE, member_id, check, "")
@@ -114,10 +116,10 @@ class Membership:
         """Promote a learner to a voter, once it has caught up with the log."""
 
         def check() -> Member:
-            learner = check_promote(self._catalog(), member_id, self._is_reachable)
+            learner = validate_promote(self._catalog(), member_id, self._is_reachable)
             return replace(learner, is_learner=False)
 
-        await self._catch_up(member_id)
+        await self._wait_for_catch_up(member_id)
         await self._change(ConfChangeKind.ADD_NODE, member_id, check, "")
         self._env.counters.promotions += 1
 
@@ -136,89 +138,95 @@ class Membership:
 
         await self._change(ConfChangeKind.UPDATE_NODE, member_id, check, "")
 
-    async def _catch_up(self, member_id: int) -> None:
+    async def _wait_for_catch_up(self, member_id: int) -> None:
         """Wait until a learner has all entries that the log holds now.
 
         Raises LearnerNotReady if that takes longer than an election timeout, because as a voter it
         could block writes for that long. A percentage of the log would be a poor criterion, since
         the rest of a long log may take minutes. See section 4.2.1 of the Raft dissertation.
         """
-        member, last_index = self._catalog().member(member_id), self._raw.last_index
-        if member is None or not member.is_learner or not self._leadership.serving:
+        member, last_index = self._catalog().member(member_id), self._raft.last_index
+        if member is None or not member.is_learner or not self._leadership.is_serving:
             return  # the validation that follows refuses the change
 
-        def level() -> bool:
-            progress = self._raw.progress.get(member_id)
+        def has_caught_up() -> bool:
+            progress = self._raft.progress.get(member_id)
             return progress is not None and progress.recent_active and progress.match >= last_index
 
-        if not self._is_reachable(member_id) or not await self._becomes(level):
+        if not self._is_reachable(member_id) or not await self._wait_until(has_caught_up):
             raise LearnerNotReady
 
-    async def _hear_those_who_stay(self, leaving: int) -> set[int]:
+    async def _confirm_remaining_voters(self, leaving: int) -> set[int]:
         """Return the members that respond within an election timeout.
 
         The wait ends early once they are a majority of the voters without ``leaving``. A connection
         alone proves nothing: a member that has lost power appears connected for seconds.
         """
-        heard = {self._env.member_id}
+        active = {self._env.member_id}
         rest = {m.id for m in self._catalog().members if not m.is_learner} - {leaving}
 
-        def clear() -> bool:
+        def is_decided() -> bool:
             # The core periodically clears ``recent_active`` until the next heartbeat response.
-            heard.update(each for each, known in self._raw.progress.items() if known.recent_active)
+            active.update(
+                each for each, known in self._raft.progress.items() if known.recent_active
+            )
             connected = {each for each in rest if self._is_reachable(each)}
             majority = len(rest) // 2 + 1
-            return len(connected & heard) >= majority or len(connected) < majority
+            return len(connected & active) >= majority or len(connected) < majority
 
-        if self._leadership.serving:
-            await self._becomes(clear)
-        return heard
+        if self._leadership.is_serving:
+            await self._wait_until(is_decided)
+        return active
 
-    async def _becomes(self, condition: Callable[[], bool]) -> bool:
+    async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Poll ``condition`` for at most an election timeout, and return whether it holds."""
-        for _ in range(_LOOKS_A_TICK * self._raw.election_tick):
+        for _ in range(_POLLS_PER_TICK * self._raft.election_tick):
             if condition():
                 return True
-            await asyncio.sleep(self._env.limits.tick_interval_s / _LOOKS_A_TICK)
+            await asyncio.sleep(self._env.limits.tick_interval_s / _POLLS_PER_TICK)
         return condition()
 
-    async def serve_held(self, payload: bytes) -> bytes:
+    async def serve_match_indexes(self, payload: bytes) -> bytes:
         """Return each server's match index to a witness, which uses them to trim its log.
 
         The indexes are capped at the commit index, because another leader may overwrite later
         entries. The request reports whether the witness retains every entry that a server lacks.
         Raises NotLeader.
         """
-        if self._raw.role is not Role.LEADER:
+        if self._raft.role is not Role.LEADER:
             raise NotLeader
-        self.witness_covers = None if payload == UNKNOWN else payload != LACKS
-        servers = self.other_servers() | {self._env.member_id}
-        progress, commit = self._raw.progress, self._raw.commit
-        held: bytes = msgpack.packb(
+        self.witness_covers_servers = (
+            None if payload == COVERAGE_UNKNOWN else payload != COVERAGE_INCOMPLETE
+        )
+        servers = self.other_server_ids() | {self._env.member_id}
+        progress, commit = self._raft.progress, self._raft.commit
+        response: bytes = msgpack.packb(
             [[i, min(progress[i].match, commit)] for i in servers if i in progress]
         )
-        return held
+        return response
 
-    def other_servers(self) -> set[int]:
+    def other_server_ids(self) -> set[int]:
         """Return the ids of the other members that are not witnesses."""
         members = self._catalog().members
         return {m.id for m in members if not m.is_witness and m.id != self._env.member_id}
 
-    def _hand_over(self, there: Callable[[int], bool]) -> None:
+    def _begin_transfer(self, is_available: Callable[[int], bool]) -> None:
         """Start a leadership transfer to the available server with the longest log."""
-        heirs = [
+        candidates = [
             m.id
             for m in self._catalog().members
             if not m.is_learner
             and not m.is_witness
             and m.id != self._env.member_id
-            and there(m.id)
-            and m.id in self._raw.progress
+            and is_available(m.id)
+            and m.id in self._raft.progress
         ]
-        if not heirs:  # pragma: no cover - no reachable voter
+        if not candidates:  # pragma: no cover - no reachable voter
             raise UnhealthyCluster
-        self._raw.transfer_leader(max(heirs, key=lambda heir: self._raw.progress[heir].match))
-        self._driver.kick()
+        self._raft.transfer_leader(
+            max(candidates, key=lambda candidate: self._raft.progress[candidate].match)
+        )
+        self._driver.schedule_outputs()
 
     def _check_healthy(self) -> None:
         voters = [m.id for m in self._catalog().members if not m.is_learner]
@@ -226,7 +234,7 @@ class Membership:
             raise UnhealthyCluster
 
     def _is_reachable(self, member_id: int) -> bool:
-        return member_id == self._env.member_id or member_id in self._transport.connected()
+        return member_id == self._env.member_id or member_id in self._transport.connected_peers()
 
     async def _change(
         self,
@@ -236,24 +244,24 @@ class Membership:
         token_id: str,
     ) -> None:
         """Validate a change, propose it and wait until it is applied. Changes run one at a time."""
-        async with self._turn:
-            if not self._leadership.serving:
+        async with self._change_lock:
+            if not self._leadership.is_serving:
                 raise NotLeader
             member = check()
             request_id = self._env.random.randbytes(_REQUEST_ID_BYTES)
-            context = encode_context(ChangeContext(request_id, member, token_id))
+            context = encode_change_context(MemberChangeContext(request_id, member, token_id))
             done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting[request_id] = done
             try:
-                if self._raw.has_pending_conf_change:
+                if self._raft.has_pending_conf_change:
                     raise ConfChangeInProgress
                 try:
-                    self._raw.propose_conf_change(ConfChange(kind, node_id, context))
+                    self._raft.propose_conf_change(ConfChange(kind, node_id, context))
                 except ProposalDropped:
                     raise NotLeader from None
                 if kind is ConfChangeKind.ADD_LEARNER_NODE:
-                    self._leadership.member_proposed(self._raw.last_index)
-                self._driver.kick()
+                    self._leadership.on_member_proposed(self._raft.last_index)
+                self._driver.schedule_outputs()
                 async with asyncio.timeout(self._env.limits.request_timeout_s):
                     await done
             except TimeoutError:
@@ -261,7 +269,7 @@ class Membership:
             finally:
                 self._waiting.pop(request_id, None)
 
-    def applied(self, request_id: bytes) -> None:
+    def on_change_applied(self, request_id: bytes) -> None:
         """Wake the caller of the membership change ``request_id``, which has just been applied."""
         done = self._waiting.get(request_id)
         if done is not None and not done.done():
@@ -277,7 +285,7 @@ class Membership:
                 done.set_exception(LeaderChanged())
 
     # --- leadership transfer ----------------------------------------------------------------------
-    async def hand_over(self, target_id: int, *, avoid: Collection[int] = ()) -> None:
+    async def transfer_leadership(self, target_id: int, *, avoid: Collection[int] = ()) -> None:
         """Transfer leadership to ``target_id``, and wait until that member leads.
 
         If ``target_id`` is 0, the most up-to-date voter is chosen, preferring connected ones and
@@ -286,57 +294,63 @@ class Membership:
         Raises NotLeader unless this member leads, BadLeaderTransferee if the target is not a voting
         server, or RequestTimeout.
         """
-        raw, limits, clock = self._raw, self._env.limits, self._env.clock
-        if raw.role is not Role.LEADER:  # pragma: no cover - leadership change race
+        raft, limits, clock = self._raft, self._env.limits, self._env.clock
+        if raft.role is not Role.LEADER:  # pragma: no cover - leadership change race
             raise NotLeader
         members = self._catalog().members
         voters = [m.id for m in members if not (m.is_learner or m.is_witness)]
         if target_id == 0:
-            others = [v for v in voters if v != self._env.member_id and v in raw.progress]
+            others = [v for v in voters if v != self._env.member_id and v in raft.progress]
             if not others:
                 raise BadLeaderTransferee
             # Writes are blocked until the target takes over.
-            connected = self._transport.connected()
+            connected = self._transport.connected_peers()
 
             def rank(voter: int) -> tuple[bool, bool, int]:
-                return voter in connected, voter not in avoid, raw.progress[voter].match
+                return voter in connected, voter not in avoid, raft.progress[voter].match
 
             target_id = max(others, key=rank)
         if target_id not in voters:
             raise BadLeaderTransferee
         if target_id == self._env.member_id:
             return
-        raw.transfer_leader(target_id)
-        self._driver.kick()
-        deadline_s = clock.now_s() + 3 * raw.election_tick * limits.tick_interval_s
-        while raw.leader_id != target_id:
+        raft.transfer_leader(target_id)
+        self._driver.schedule_outputs()
+        deadline_s = clock.now_s() + 3 * raft.election_tick * limits.tick_interval_s
+        while raft.leader_id != target_id:
             if clock.now_s() > deadline_s:
                 raise RequestTimeout
-            if raw.role is Role.LEADER and not raw.lead_transferee and self._answers(target_id):
+            if (
+                raft.role is Role.LEADER
+                and not raft.lead_transferee
+                and self._is_responsive(target_id)
+            ):
                 # The core aborted the transfer after an election timeout. As in etcd, a member that
                 # has not yet applied its own promotion ignores the request to campaign, so retry.
                 # Writes are blocked meanwhile, so retry only if the member responds.
-                raw.transfer_leader(target_id)
-                self._driver.kick()
+                raft.transfer_leader(target_id)
+                self._driver.schedule_outputs()
             await asyncio.sleep(limits.tick_interval_s / 10)
 
-    def _answers(self, member_id: int) -> bool:
-        progress = self._raw.progress.get(member_id)
+    def _is_responsive(self, member_id: int) -> bool:
+        progress = self._raft.progress.get(member_id)
         return progress is not None and progress.recent_active
 
-    async def lead_elsewhere(self, first_index: int, *, avoid: Collection[int] = ()) -> bool:
+    async def try_transfer_leadership(
+        self, first_index: int, *, avoid: Collection[int] = ()
+    ) -> bool:
         """Try to transfer leadership if an active server has the log up to ``first_index``.
 
         Returns whether there is such a server. This member remains the leader if there is none or
         the transfer fails. See ``transfer_leadership`` for ``avoid``.
         """
-        servers = self.other_servers()
+        servers = self.other_server_ids()
         ready = [
             member_id
-            for member_id, progress in self._raw.progress.items()
+            for member_id, progress in self._raft.progress.items()
             if member_id in servers and progress.recent_active and progress.match >= first_index
         ]
         if ready:
             with suppress(NotLeader, BadLeaderTransferee, RequestTimeout):
-                await self.hand_over(0, avoid=avoid)
+                await self.transfer_leadership(0, avoid=avoid)
         return bool(ready)

@@ -13,14 +13,14 @@ from hashlib import blake2b
 from typing import Final
 
 from dqlite_py.errors import CorruptFile
-from dqlite_py.sqlite.database import READ_BYTES_MAX, Database
+from dqlite_py.sqlite.database import MAX_FILE_READ_BYTES, Database
 
-CALL: Final = "snapshot.own"
-ASKED_BYTES: Final = 4 << 20  # of the file per call; the receiver holds as much in memory
+PAGE_DIGESTS_CALL: Final = "snapshot.own"
+DIGEST_WINDOW_BYTES: Final = 4 << 20  # of the file per call; the receiver holds as much in memory
 DIGEST_BYTES: Final = 16
 
 
-def digests(image: bytes, page_size: int) -> bytes:
+def page_digests(image: bytes, page_size: int) -> bytes:
     """Return the concatenated digests of the pages in ``image``."""
     view = memoryview(image)
     return b"".join(
@@ -29,34 +29,39 @@ def digests(image: bytes, page_size: int) -> bytes:
     )
 
 
-def found(database: Database, offset: int, named: bytes) -> dict[int, bytes]:
+def find_matching_pages(database: Database, offset: int, wanted_digests: bytes) -> dict[int, bytes]:
     """(writer) Return the local pages from ``offset`` on that match the digests, by offset."""
     page_size, pages = database.page_size, {}
-    step = max(1, READ_BYTES_MAX // page_size)
-    count = len(named) // DIGEST_BYTES
+    step = max(1, MAX_FILE_READ_BYTES // page_size)
+    count = len(wanted_digests) // DIGEST_BYTES
     for first in range(0, count, step):
         at = offset + first * page_size
         try:
-            data = database.read_image(at, min(step, count - first) * page_size)
+            data = database.read_file_bytes(at, min(step, count - first) * page_size)
         except CorruptFile:  # pragma: no cover - concurrent snapshot
             continue  # a checkpoint is writing these pages, or the scrubber will find the damage
         for start in range(0, len(data), page_size):
             page = data[start : start + page_size]
-            name = (first + start // page_size) * DIGEST_BYTES
-            if digests(page, page_size) == named[name : name + DIGEST_BYTES]:
+            digest_offset = (first + start // page_size) * DIGEST_BYTES
+            if (
+                page_digests(page, page_size)
+                == wanted_digests[digest_offset : digest_offset + DIGEST_BYTES]
+            ):
                 pages[at + start] = page
     return pages
 
 
-def lacking(own: bytes, offset: int, page_size: int, end: int) -> Iterator[tuple[int, int]]:
+def missing_ranges(
+    reusable: bytes, offset: int, page_size: int, end: int
+) -> Iterator[tuple[int, int]]:
     """Yield the start and end offsets of the byte ranges that must be sent.
 
     ``reusable`` has one byte for each page from ``offset`` on, which is 1 if the receiver has the
     page.
     """
     start = 0
-    while (start := own.find(0, start)) >= 0:
-        stop = own.find(1, start)
-        stop = len(own) if stop < 0 else stop
+    while (start := reusable.find(0, start)) >= 0:
+        stop = reusable.find(1, start)
+        stop = len(reusable) if stop < 0 else stop
         yield offset + start * page_size, min(end, offset + stop * page_size)
         start = stop

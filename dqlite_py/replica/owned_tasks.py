@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, Fatal, disk_failure
+from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, Fatal, classify_disk_error
 from dqlite_py.seams import Worker
 
 
@@ -23,16 +23,16 @@ class OwnedTasks:
         self._group: asyncio.TaskGroup | None = None
         self._failed: asyncio.Future[None] | None = None
         self._error: BaseException | None = None
-        self.heals: Callable[[CorruptFile], bool] = _never  # see ``FileRepairer.try_repair``
+        self.try_repair: Callable[[CorruptFile], bool] = _never  # see ``FileRepairer.try_repair``
 
-    def bind(self, group: asyncio.TaskGroup) -> None:
+    def bind_task_group(self, group: asyncio.TaskGroup) -> None:
         """Spawn all future tasks in ``group``."""
         self._group = group
         self._failed = asyncio.get_running_loop().create_future()
         if self._error is not None:
             self._failed.set_exception(self._error)
 
-    def release(self) -> None:
+    def unbind_task_group(self) -> None:
         """Detach from the TaskGroup, which has ended. Coroutines spawned later do not run."""
         self._group = None
 
@@ -51,7 +51,7 @@ class OwnedTasks:
 
         A damaged database file starts a repair instead, if one is possible.
         """
-        if self._error is None and not (isinstance(error, CorruptFile) and self.heals(error)):
+        if self._error is None and not (isinstance(error, CorruptFile) and self.try_repair(error)):
             self.abort(error)
 
     def abort(self, error: BaseException) -> None:
@@ -63,7 +63,7 @@ class OwnedTasks:
             self._failed.set_exception(error)
 
     @contextmanager
-    def stopping(self) -> Iterator[None]:
+    def stop_on_fatal(self) -> Iterator[None]:
         """Stop the replica if a Fatal error propagates out of the block, and re-raise the error."""
         try:
             yield
@@ -71,7 +71,7 @@ class OwnedTasks:
             self.fail(error)
             raise
 
-    async def failure(self) -> None:
+    async def wait_for_failure(self) -> None:
         """Wait until the replica fails, and raise the error that stopped it."""
         assert self._failed is not None
         await self._failed
@@ -96,10 +96,10 @@ class FileWorker:
         """Queue ``job``; see ``Worker.run``."""
         return self._worker.run(self._guarded(job))
 
-    def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run or queue ``job``; see ``Worker.run_short``."""
+    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Run or queue ``job``; see ``Worker.run_inline_if_idle``."""
         # Not covered: unused protocol method.
-        return self._worker.run_short(self._guarded(job))  # pragma: no cover
+        return self._worker.run_inline_if_idle(self._guarded(job))  # pragma: no cover
 
     def _guarded(self, job: Callable[[], T]) -> Callable[[], T]:
         directory = self._directory
@@ -109,7 +109,7 @@ class FileWorker:
                 return job()
             except OSError as error:
                 path = str(error.filename or directory)
-                raise disk_failure(path, error) from error
+                raise classify_disk_error(path, error) from error
 
         return guarded
 
@@ -137,9 +137,9 @@ class FailStopWorker:
         """Queue ``job``; see ``Worker.run``."""
         return self._worker.run(partial(self._run, job))
 
-    def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Run or queue a job that does not use the disk, even after a failure."""
-        return self._worker.run_short(job)
+        return self._worker.run_inline_if_idle(job)
 
     def _run(self, job: Callable[[], T]) -> T:
         if self._failure is not None:

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.raft import Config, ConfState, Entry, HardState, Snapshot
+from dqlite_py.raft import ConfState, Entry, HardState, RawNodeConfig, Snapshot
 from dqlite_py.replica.env import ReplicaEnv
 
 
-def core_config(env: ReplicaEnv, log: LogView, *, stands_in: bool = False) -> Config:
+def raft_config(
+    env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = False
+) -> RawNodeConfig:
     """Return the Raft configuration of a server or a witness."""
     limits = env.limits
-    return Config(
+    return RawNodeConfig(
         id=env.member_id,
         storage=log,
         random=env.random,
@@ -20,21 +22,21 @@ def core_config(env: ReplicaEnv, log: LogView, *, stands_in: bool = False) -> Co
         heartbeat_tick=1,
         applied=env.applied.index,
         async_storage_writes=True,
-        max_size_per_message_bytes=limits.message_bytes_max,
+        max_size_per_message_bytes=limits.max_message_bytes,
         max_probe_bytes=16 << 10,
-        max_committed_bytes_per_ready=limits.applying_bytes_max,
-        max_inflight_messages=limits.appends_in_flight,
+        max_committed_bytes_per_ready=limits.max_applying_bytes,
+        max_inflight_messages=limits.max_appends_in_flight,
         max_inflight_bytes=8 << 20,
-        commit_told_when_asked=True,
+        defer_commit_notices=True,
         check_quorum=True,
         pre_vote=limits.pre_vote,
         disable_proposal_forwarding=True,
         step_down_on_removal=True,
-        stands_in=stands_in,
+        is_witness=is_witness,
     )
 
 
-class LogView:
+class ReplicaLogReader:
     """The Raft core's view of the log: ``RaftStorage`` plus a function that provides snapshots."""
 
     def __init__(self, storage: RaftStorage, snapshot: Callable[[int], Snapshot]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dqlite_py.peers.contract import Versions
+from dqlite_py.peers.contract import VersionRange
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.records import dataclass
@@ -12,49 +12,51 @@ from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.env import ReplicaEnv
 
-PATIENCE_S: Final = 3.0
+UNREACHABLE_GRACE_S: Final = 3.0
 """Shorter outages are normal during restarts and elections, and are not reported."""
 
 
-IF_MAJORITY_GONE: Final = (
+ADVICE_MAJORITY_LOST: Final = (
     "if a majority is gone for good, stop this server and start it once with --cluster-reset: that "
     "makes a cluster of it alone"
 )
-IF_WITNESS_ALONE: Final = "if it is gone for good, see docs/recovery.md: a witness cannot be reset"
-IF_WITNESS_OVERFLOWED: Final = (
+ADVICE_WITNESS_ALONE: Final = (
+    "if it is gone for good, see docs/recovery.md: a witness cannot be reset"
+)
+ADVICE_WITNESS_OVERFLOWED: Final = (
     "if the witness logs that a server lacks more than it keeps, start the server that is down; "
     "if that one is gone for good, see docs/recovery.md"
 )
-IF_HANDSHAKE_FAILS: Final = (
+ADVICE_HANDSHAKE_FAILS: Final = (
     "a process listens at that address, so the member is probably running: check the peer "
     "certificates, the token and the clock on both sides, and the log of that member"
 )
 
 
-class Absences:
+class UnreachablePeers:
     """Tracks the members that cannot be reached, and logs a warning when an outage lasts."""
 
     def __init__(self, env: ReplicaEnv) -> None:
         self._env = env
         self._missing: dict[int, tuple[float, str]] = {}  # the start time and the latest reason
-        self._told: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
+        self._logged: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
 
-    def connect(self, transport: PeerTransport, raw: RawNode) -> None:
+    def connect(self, transport: PeerTransport, raft: RawNode) -> None:
         """Set the components whose state determines the advice. Call this first."""
         self._transport = transport
-        self._raw = raw
+        self._raft = raft
 
-    def lost(self, member_id: int, reason: str) -> None:
+    def mark_unreachable(self, member_id: int, reason: str) -> None:
         """Record that a member is disconnected, or update the reason."""
         since_s, _ = self._missing.get(member_id, (self._env.clock.now_s(), ""))
         self._missing[member_id] = since_s, reason
 
-    def back(self, member_id: int) -> None:
+    def mark_reachable(self, member_id: int) -> None:
         """Record that a member is connected again."""
         self._missing.pop(member_id, None)
-        self._told.pop(member_id, None)
+        self._logged.pop(member_id, None)
 
-    def check(self) -> None:
+    def warn_if_overdue(self) -> None:
         """Log a warning for each lasting outage, and again if its reason or remedy changes.
 
         Call this every tick. It is cheap while all members are reachable.
@@ -65,13 +67,13 @@ class Absences:
         for member_id, (since_s, reason) in list(self._missing.items()):
             member = self._env.history.latest.catalog.member(member_id)
             if member is None:
-                self.back(member_id)  # the member was removed
-            elif now_s - since_s >= PATIENCE_S:
+                self.mark_reachable(member_id)  # the member was removed
+            elif now_s - since_s >= UNREACHABLE_GRACE_S:
                 remedy = self._remedy(member_id)
-                if self._told.get(member_id) == (reason, remedy):
+                if self._logged.get(member_id) == (reason, remedy):
                     continue
-                self._told[member_id] = reason, remedy
-                self._env.warn(
+                self._logged[member_id] = reason, remedy
+                self._env.log_warning(
                     "a member can not be reached",
                     {
                         "peer": f"{member_id:x}",
@@ -83,151 +85,156 @@ class Absences:
 
     def _remedy(self, member_id: int) -> str:
         """Return the advice for an unreachable member, destructive only where that applies."""
-        if member_id in self._transport.listening():
-            return IF_HANDSHAKE_FAILS
+        if member_id in self._transport.listening_peers():
+            return ADVICE_HANDSHAKE_FAILS
         catalog = self._env.history.latest.catalog
         voters = [one.id for one in catalog.members if not one.is_learner]
-        leader = catalog.member(self._raw.leader_id)
+        leader = catalog.member(self._raft.leader_id)
         if sum(one not in self._missing for one in voters) <= len(voters) // 2:
-            advice = self.without_quorum()
+            advice = self.advice_without_quorum()
         elif leader is not None and leader.is_witness:
-            advice = IF_WITNESS_OVERFLOWED
+            advice = ADVICE_WITNESS_OVERFLOWED
         else:
             advice = f"if it is gone for good, run `dqlite-py member remove {member_id:x}`"
         return f"start it, wherever it is now; {advice}"
 
-    def without_quorum(self) -> str:
+    def advice_without_quorum(self) -> str:
         """Return the advice for this member when it is not connected to a quorum.
 
         A reset is offered only if this member can be reset and no unreachable member shows a sign
         of life, such as a failed handshake or an inbound connection.
         """
         catalog, transport = self._env.history.latest.catalog, self._transport
-        alive = (transport.listening() | transport.inbound_members()) - transport.connected()
-        if names := [_called(one) for one in catalog.members if one.id in alive]:
+        alive = (
+            transport.listening_peers() | transport.inbound_members()
+        ) - transport.connected_peers()
+        if names := [_label(one) for one in catalog.members if one.id in alive]:
             return (
                 f"repair the connection to {', '.join(names)} first, which is running: check the "
                 "peer certificates, the token and the firewall"
             )
-        own = catalog.member(self._raw.id)
-        return IF_WITNESS_ALONE if own is not None and own.is_witness else IF_MAJORITY_GONE
+        own = catalog.member(self._raft.id)
+        return ADVICE_WITNESS_ALONE if own is not None and own.is_witness else ADVICE_MAJORITY_LOST
 
-    def reason(self, member: Member) -> str:
+    def failure_reason(self, member: Member) -> str:
         """Return why a member is unreachable, including the address that was dialed."""
         default = f"{','.join(member.peer_urls)}: not reached yet"
         return self._missing.get(member.id, (0.0, default))[1]
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class NotReadyReason:
     """The reason why a member is not serving yet, and what an operator can do about it."""
 
     reason: str
     remedy: str
 
 
-class Neighbours:
+class PeerView:
     """This member's view of its peers' protocol versions and reachability. Event loop only."""
 
     def __init__(
         self,
         env: ReplicaEnv,
-        raw: RawNode,
+        raft: RawNode,
         transport: PeerTransport,
-        absences: Absences,
-        spoken: Versions,
+        unreachable_peers: UnreachablePeers,
+        own_versions: VersionRange,
     ) -> None:
         """``own_versions`` is the range of peer protocol versions that this member supports."""
         self._env = env
         self.member_id = env.member_id
-        self.raw = raw
+        self.raft = raft
         self.transport = transport
-        self._absences = absences
-        self._spoken = spoken
+        self._unreachable_peers = unreachable_peers
+        self._own_versions = own_versions
 
     @property
     def catalog(self) -> Catalog:
         """The catalog at this member's applied index."""
         return self._env.history.latest.catalog
 
-    def spoken_by_all(self) -> int:
+    def common_protocol_version(self) -> int:
         """Return the highest peer protocol version that all members reported when last connected.
 
         The lowest version is assumed for a member that has not connected since this one started.
         """
-        introductions = self.transport.introductions()
+        introductions = self.transport.peer_infos()
         others = [one.id for one in self.catalog.members if one.id != self.member_id]
-        heard = [introductions[one].version for one in others if one in introductions]
+        heard = [introductions[one].protocol_version for one in others if one in introductions]
         all_heard = len(heard) == len(others)
-        return min([self._spoken.highest, *heard]) if all_heard else self._spoken.lowest
+        return min([self._own_versions.highest, *heard]) if all_heard else self._own_versions.lowest
 
-    def members_before(self, version: int) -> list[Member]:
+    def members_older_than(self, version: int) -> list[Member]:
         """Return the other members that are not known to support this peer protocol version."""
-        said = self.transport.introductions()
+        introductions = self.transport.peer_infos()
         return [
             one
             for one in self.catalog.members
-            if one.id != self.member_id and (one.id not in said or said[one.id].version < version)
+            if one.id != self.member_id
+            and (one.id not in introductions or introductions[one.id].protocol_version < version)
         ]
 
-    def has_older_than(self, version: int) -> bool:
+    def has_member_older_than(self, version: int) -> bool:
         """Return whether any member reported a version below ``version`` when it last connected."""
-        introductions = self.transport.introductions()
+        introductions = self.transport.peer_infos()
         return any(
-            introductions[one.id].version < version
+            introductions[one.id].protocol_version < version
             for one in self.catalog.members
             if one.id in introductions
         )
 
-    def why_not_ready(self) -> Wait:
+    def why_not_ready(self) -> NotReadyReason:
         """Return the most likely reason why this member is not serving yet, with a remedy."""
-        catalog, leader_id = self.catalog, self.raw.leader_id
-        reached = self.transport.connected() | {self.member_id}
+        catalog, leader_id = self.catalog, self.raft.leader_id
+        reached = self.transport.connected_peers() | {self.member_id}
         own, leader = catalog.member(self.member_id), catalog.member(leader_id)
         if leader is None:
             return self._why_no_leader(own, reached)
         if leader.id not in reached:
-            reason = self._absences.reason(leader)
-            return Wait(
-                f"the leader {_called(leader)} can not be reached: {reason}",
+            reason = self._unreachable_peers.failure_reason(leader)
+            return NotReadyReason(
+                f"the leader {_label(leader)} can not be reached: {reason}",
                 "see that this server can connect to that address",
             )
         if leader.is_witness:
-            return Wait(
-                f"the witness {_called(leader)} leads until a server has caught up from its log",
-                IF_WITNESS_OVERFLOWED,
+            return NotReadyReason(
+                f"the witness {_label(leader)} leads until a server has caught up from its log",
+                ADVICE_WITNESS_OVERFLOWED,
             )
         if own is None or own.is_learner:
-            return Wait(
-                f"the leader {_called(leader)} has not made this member a voter yet",
+            return NotReadyReason(
+                f"the leader {_label(leader)} has not made this member a voter yet",
                 "it does so once this member has its data; `dqlite-py status` shows how far it is",
             )
-        return Wait(
-            f"the leader {_called(leader)} has not answered yet",
+        return NotReadyReason(
+            f"the leader {_label(leader)} has not answered yet",
             "`dqlite-py status` shows what keeps it",
         )
 
-    def _why_no_leader(self, own: Member | None, reached: frozenset[int]) -> Wait:
+    def _why_no_leader(self, own: Member | None, reached: frozenset[int]) -> NotReadyReason:
         members = sorted(self.catalog.members, key=lambda member: member.name)
         voters = [member for member in members if not member.is_learner]
         missing = [member for member in voters if member.id not in reached]
         if len(voters) - len(missing) <= len(voters) // 2:
-            why = "; ".join(f"{_called(one)} at {self._absences.reason(one)}" for one in missing)
+            why = "; ".join(
+                f"{_label(one)} at {self._unreachable_peers.failure_reason(one)}" for one in missing
+            )
             urls = ",".join(f"{one.name}=URL" for one in missing)
-            return Wait(
+            return NotReadyReason(
                 f"no leader, for a majority of {len(voters)} voters is needed. Not reached: {why}",
                 f"start them; where all have moved, restart this one with --initial-cluster={urls}"
-                f"; {self._absences.without_quorum()}",
+                f"; {self._unreachable_peers.advice_without_quorum()}",
             )
         if own is not None and not self.transport.inbound_members():
             urls = ",".join(own.peer_urls)
-            return Wait(
+            return NotReadyReason(
                 f"no other member connects to this one, which is listed at {urls}",
                 "start this one with a --listen-peer-urls that they reach; if the list is wrong, "
                 f"run `dqlite-py member update {own.id:x} --peer-urls URL` on another member",
             )
-        return Wait("no leader has been elected yet", "see what the other members log")
+        return NotReadyReason("no leader has been elected yet", "see what the other members log")
 
 
-def _called(member: Member) -> str:
+def _label(member: Member) -> str:
     return f"{member.name or 'without a name'} ({member.id:x})"

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import field
 
 from dqlite_py.errors import RequestTimeout, TooManyRequests
-from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.answers import Promise
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Clock
 
@@ -29,10 +29,10 @@ class AppliedIndex:
         self.lock = asyncio.Lock()
         self._sequence = 0
         self._waiters: list[tuple[int, int, Callable[[], None]]] = []
-        self.hurry: Callable[[], None] | None = None  # ends any batching delay
+        self.on_new_waiter: Callable[[], None] | None = None  # ends any batching delay
 
     @property
-    def awaited(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether any callback is waiting for a later index."""
         return bool(self._waiters)
 
@@ -43,35 +43,35 @@ class AppliedIndex:
         while self._waiters and self._waiters[0][0] <= index:
             heapq.heappop(self._waiters)[2]()
 
-    def when(self, index: int, callback: Callable[[], None]) -> None:
+    def call_when_applied(self, index: int, callback: Callable[[], None]) -> None:
         """Call ``callback`` when ``index`` is applied, or immediately if it already is."""
         if index <= self.index:
             callback()
             return
         self._sequence += 1
         heapq.heappush(self._waiters, (index, self._sequence, callback))
-        if self.hurry is not None:  # pragma: no branch - defensive
-            self.hurry()
+        if self.on_new_waiter is not None:  # pragma: no branch - defensive
+            self.on_new_waiter()
 
     async def wait(self, index: int) -> None:
         """Wait until ``index`` is applied."""
         if index <= self.index:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.when(index, lambda: None if future.done() else future.set_result(None))
+        self.call_when_applied(index, lambda: None if future.done() else future.set_result(None))
         await future
 
 
 _RETRY_S = 0.5
 
-Done = Callable[[Exception | None], None]
+BarrierCallback = Callable[[Exception | None], None]
 
 
 @dataclass(slots=True, eq=False)
 class _Round:
     context: bytes
     begun_s: float
-    readers: list[tuple[float, Done]] = field(default_factory=list)
+    readers: list[tuple[float, BarrierCallback]] = field(default_factory=list)
 
 
 class ReadBarrier:
@@ -83,7 +83,7 @@ class ReadBarrier:
         *,
         prefix: bytes,
         timeout_s: float,
-        most_waiting: int,
+        max_waiting: int,
         begin: Callable[[bytes], None],
         when_applied: Callable[[int, Callable[[], None]], None],
     ) -> None:
@@ -91,59 +91,61 @@ class ReadBarrier:
         self._clock = clock
         self._prefix = prefix
         self._timeout_s = timeout_s
-        self._most_waiting = most_waiting
+        self._max_waiting = max_waiting
         self._begin = begin
         self._when_applied = when_applied
         self._sequence = 0
-        self._waiting: list[tuple[float, Done]] = []
+        self._waiting: list[tuple[float, BarrierCallback]] = []
         self._round: _Round | None = None
         self._confirmed: list[_Round] = []  # confirmed by the leader, but not yet applied locally
         self._scheduled = False
         # Whether the last reader had concurrent ones. If not, the next round starts without delay.
-        self._crowd = True
-        self.failed = 0
-        self.slow = 0  # rounds that were resent for lack of a response
+        self._expects_more_readers = True
+        self.timed_out_reads = 0
+        self.retried_rounds = 0  # rounds that were resent for lack of a response
 
-    def join(self, done: Done) -> None:
+    def join(self, done: BarrierCallback) -> None:
         """Call ``done(None)`` when a round that starts after this call is confirmed and applied.
 
         ``done`` receives RequestTimeout if that takes longer than the request timeout, and
         immediately receives TooManyRequests if too many readers are waiting.
         """
-        if self._held() >= self._most_waiting:
+        if self._count_waiting() >= self._max_waiting:
             done(TooManyRequests())
             return
         self._waiting.append((self._clock.now_s() + self._timeout_s, done))
         if self._round is None:
             self._start_soon()
 
-    def _held(self) -> int:
+    def _count_waiting(self) -> int:
         """Return the number of waiting readers in all stages."""
-        held = len(self._waiting)
+        count = len(self._waiting)
         if self._round is not None:
-            held += len(self._round.readers)
+            count += len(self._round.readers)
         for confirmed in self._confirmed:
-            held += len(confirmed.readers)
-        return held
+            count += len(confirmed.readers)
+        return count
 
-    def wait(self) -> Answer[None]:
+    def wait(self) -> Promise[None]:
         """Like ``join``, but return a promise. A lone reader's round starts immediately."""
-        answer: Answer[None] = Answer()
-        first = not (self._crowd or self._scheduled)
-        self.join(answer.end)
+        promise: Promise[None] = Promise()
+        first = not (self._expects_more_readers or self._scheduled)
+        self.join(promise.resolve_if_pending)
         if first:
             self._start()
-        return answer
+        return promise
 
     def _start_soon(self) -> None:
         """Schedule a round for all readers that arrive in this event loop iteration."""
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._turn)
+            asyncio.get_running_loop().call_soon(self._start_scheduled_round)
 
-    def _turn(self) -> None:
+    def _start_scheduled_round(self) -> None:
         self._scheduled = False
-        self._crowd = len(self._waiting) > int(self._crowd)  # a single reader has left already
+        self._expects_more_readers = len(self._waiting) > int(
+            self._expects_more_readers
+        )  # a single reader has left already
         self._start()
 
     def _start(self) -> None:
@@ -152,13 +154,13 @@ class ReadBarrier:
         readers, self._waiting = self._waiting, []
         self._send(readers)
 
-    def _send(self, readers: list[tuple[float, Done]]) -> None:
+    def _send(self, readers: list[tuple[float, BarrierCallback]]) -> None:
         self._sequence += 1
         context = self._prefix + self._sequence.to_bytes(8, "big")
         self._round = _Round(context, self._clock.now_s(), readers)
         self._begin(context)
 
-    def confirmed(self, context: bytes, index: int) -> None:
+    def on_read_confirmed(self, context: bytes, index: int) -> None:
         """Handle a ReadState: release the round's readers once ``index`` is applied."""
         current = self._round
         if current is None or current.context != context:
@@ -174,14 +176,14 @@ class ReadBarrier:
         self._when_applied(index, applied)
         self._start()
 
-    def restart(self) -> None:
+    def restart_round(self) -> None:
         """Restart the unconfirmed round after a leader change, as it may never get a response."""
         if self._round is not None:
             self._waiting[:0] = self._round.readers
             self._round = None
             self._start_soon()  # not immediately: the caller is still handling the change
 
-    def check(self) -> None:
+    def check_timeouts(self) -> None:
         """Fail readers that have timed out, and resend an unconfirmed round. Call it every tick."""
         now_s = self._clock.now_s()
         self._waiting = self._expire(self._waiting, now_s)
@@ -195,11 +197,11 @@ class ReadBarrier:
             self._round = None
             self._start()
         elif now_s - current.begun_s >= _RETRY_S:
-            self.slow += 1
+            self.retried_rounds += 1
             current.begun_s = now_s
             self._begin(current.context)
 
-    def fail(self, error: Exception) -> None:
+    def fail_all(self, error: Exception) -> None:
         """Fail all waiting readers with ``error``, because the replica is stopping."""
         readers = self._waiting + (self._round.readers if self._round else [])
         for confirmed in self._confirmed:
@@ -210,11 +212,13 @@ class ReadBarrier:
         for _, done in readers:
             done(error)
 
-    def _expire(self, readers: list[tuple[float, Done]], now_s: float) -> list[tuple[float, Done]]:
+    def _expire(
+        self, readers: list[tuple[float, BarrierCallback]], now_s: float
+    ) -> list[tuple[float, BarrierCallback]]:
         kept = []
         for deadline_s, done in readers:
             if deadline_s < now_s:
-                self.failed += 1
+                self.timed_out_reads += 1
                 done(RequestTimeout())
             else:
                 kept.append((deadline_s, done))

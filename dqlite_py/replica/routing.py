@@ -23,37 +23,37 @@ from dqlite_py.errors import (
     RequestTimeout,
     TooManyRequests,
 )
-from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.answers import Promise
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
-from dqlite_py.replica.contract import RoutedMachine
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.contract import PrimaryStateMachine
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.leadership import Leadership
 from dqlite_py.replica.read_index import ReadBarrier
 
-WRITE_METHOD = "write"
+FORWARD_WRITE_CALL = "write"
 _INDEX_BYTES = 8
 _NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
 
 
-class Router:
+class LeaderRouter:
     """Sends requests to the leader, and serves requests from other members. Event loop only."""
 
     def __init__(
         self,
         env: ReplicaEnv,
-        raw: RawNode,
+        raft: RawNode,
         leadership: Leadership,
-        driver: Driver,
+        driver: RaftDriver,
         transport: PeerTransport,
-        machine: RoutedMachine,
+        machine: PrimaryStateMachine,
         barrier: ReadBarrier,
     ) -> None:
         self._member_id = env.member_id
-        self._raw = raw
+        self._raft = raft
         self._leadership = leadership
         self._driver = driver
         self._transport = transport
@@ -72,7 +72,7 @@ class Router:
         assert method not in self._handlers
         self._handlers[method] = handler
 
-    async def _look_again(self, deadline_s: float, size_bytes: int) -> None:
+    async def _wait_before_retry(self, deadline_s: float, size_bytes: int) -> None:
         """Wait for a leadership change, but at most a tick, as a reconnect is not signaled.
 
         Raises RequestTimeout after the deadline, or TooManyRequests if the waiting requests are too
@@ -82,62 +82,62 @@ class Router:
         if now_s >= deadline_s:
             raise RequestTimeout
         if (
-            self._waiting >= limits.queue_commands_max
-            or self._waiting_bytes + size_bytes > limits.queue_bytes_max
+            self._waiting >= limits.max_queue_commands
+            or self._waiting_bytes + size_bytes > limits.max_queue_bytes
         ):
             raise TooManyRequests
         wait_s = min(limits.tick_interval_s, deadline_s - now_s)
         self._waiting += 1
         self._waiting_bytes += size_bytes
         try:
-            await asyncio.wait([self._leadership.next_move()], timeout=wait_s)
+            await asyncio.wait([self._leadership.next_leadership_change()], timeout=wait_s)
         finally:
             self._waiting -= 1
             self._waiting_bytes -= size_bytes
 
     # --- writes -----------------------------------------------------------------------------
-    def write(self, command: Any) -> Answer[Any] | Coroutine[Any, Any, Any]:
+    def write(self, command: Any) -> Promise[Any] | Coroutine[Any, Any, Any]:
         """Execute ``command`` on the leader; see ``ReplicaPort.write``.
 
         On the leader this returns a promise, so the caller does not need a task.
         """
         deadline_s = self._clock.now_s() + self._timeout_s
-        pipeline, stays = self._leadership.pipeline, command.leader_bound
+        pipeline, is_leader_bound = self._leadership.primary_pipeline, command.is_leader_bound
         if pipeline is None or not pipeline.term:
-            if stays:  # pragma: no cover - leadership change race
+            if is_leader_bound:  # pragma: no cover - leadership change race
                 raise NotLeader
             return self._write(command, deadline_s)
-        size_bytes, is_step = command.size_bytes, command.is_step
-        answer = pipeline.submit(command, size_bytes, deadline_s, is_step=is_step)
-        if not stays:
-            answer.otherwise(_NO_EFFECT, partial(self._write, command, deadline_s))
-        return answer
+        size_bytes, is_step = command.size_bytes, command.is_maintenance_step
+        promise = pipeline.submit(command, size_bytes, deadline_s, is_step=is_step)
+        if not is_leader_bound:
+            promise.retry_on(_NO_EFFECT, partial(self._write, command, deadline_s))
+        return promise
 
     async def _write(self, command: Any, deadline_s: float) -> Any:
         while True:
             try:
-                leader_id = self._raw.leader_id
+                leader_id = self._raft.leader_id
                 if leader_id == self._member_id:
                     return await self._submit(command, command.size_bytes, deadline_s)
                 if leader_id == 0:
                     raise NoLeader
                 return await self._forward(leader_id, command, deadline_s)
             except _NO_EFFECT:
-                await self._look_again(deadline_s, command.size_bytes)
+                await self._wait_before_retry(deadline_s, command.size_bytes)
 
     def _submit(
         self, command: Any, size_bytes: int, deadline_s: float | None = None
-    ) -> Answer[Any]:
-        pipeline = self._leadership.pipeline
+    ) -> Promise[Any]:
+        pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
-        return pipeline.submit(command, size_bytes, deadline_s, is_step=command.is_step)
+        return pipeline.submit(command, size_bytes, deadline_s, is_step=command.is_maintenance_step)
 
     async def _forward(self, leader_id: int, command: Any, deadline_s: float) -> Any:
         payload = self._machine.encode_command(command)
         timeout_s = max(0.0, deadline_s - self._clock.now_s())
-        answer = await self._transport.call(leader_id, WRITE_METHOD, payload, timeout_s)
-        index = int.from_bytes(answer[:_INDEX_BYTES], "big")
+        response = await self._transport.call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)
+        index = int.from_bytes(response[:_INDEX_BYTES], "big")
         if index > self._applied.index:
             # Wait, so that the client sees its own write even in a serializable read here.
             try:
@@ -145,7 +145,7 @@ class Router:
                     await self._applied.wait(index)
             except TimeoutError:
                 pass  # the write is committed and its result is known; only this member lags
-        return self._machine.decode_result(answer[_INDEX_BYTES:])
+        return self._machine.decode_result(response[_INDEX_BYTES:])
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
@@ -185,25 +185,25 @@ class Router:
         patience_s = self._timeout_s
         while True:
             try:
-                leader_id = self._raw.leader_id
+                leader_id = self._raft.leader_id
                 if leader_id == self._member_id:
-                    return await self.call_here(method, payload)
+                    return await self.call_local(method, payload)
                 if leader_id == 0:
                     raise NoLeader
                 left_s = max(0.0, deadline_s - self._clock.now_s())
                 return await self._transport.call(leader_id, method, payload, left_s)
             except _NO_EFFECT:
                 now_s = self._clock.now_s()
-                await self._look_again(min(deadline_s, now_s + patience_s), len(payload))
+                await self._wait_before_retry(min(deadline_s, now_s + patience_s), len(payload))
                 patience_s -= self._clock.now_s() - now_s
 
-    async def call_here(self, method: str, payload: bytes) -> bytes:
+    async def call_local(self, method: str, payload: bytes) -> bytes:
         """Run a registered peer call on this member."""
         return await self._handlers[method](payload)
 
     def serve(self, method: str, payload: bytes) -> bytes | asyncio.Future[bytes] | Any:
         """Serve a call from another member. The transport awaits the returned value."""
-        if method == WRITE_METHOD:
+        if method == FORWARD_WRITE_CALL:
             return self._serve_write(payload)
         handler = self._handlers.get(method)
         if handler is None:
@@ -212,10 +212,10 @@ class Router:
 
     def _serve_write(self, payload: bytes) -> asyncio.Future[bytes]:
         command = self._machine.decode_command(payload)
-        answer = self._submit(command, len(payload))
+        promise = self._submit(command, len(payload))
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-        def answered(done: Answer[Any]) -> None:
+        def on_done(done: Promise[Any]) -> None:
             if reply.done():  # pragma: no cover - rare race
                 return
             if done.cancelled():  # pragma: no cover - defensive
@@ -225,9 +225,9 @@ class Router:
             if error is not None:
                 reply.set_exception(error)
                 return
-            self._driver.tell_commit()  # the forwarding member waits to apply this entry
+            self._driver.broadcast_commit()  # the forwarding member waits to apply this entry
             index = self._applied.index.to_bytes(_INDEX_BYTES, "big")
             reply.set_result(index + self._machine.encode_result(done.result()))
 
-        answer.add_done_callback(answered)
+        promise.add_done_callback(on_done)
         return reply

@@ -10,9 +10,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import ServerStopped, disk_failure
-from dqlite_py.replica.file_copy import keep_pace
-from dqlite_py.replica.space import NO_ROOM, require_room
+from dqlite_py.errors import ServerStopped, classify_disk_error
+from dqlite_py.replica.file_copy import sync_periodically
+from dqlite_py.replica.space import NO_SPACE_ERRNOS, require_temporary_space
 from dqlite_py.seams import Disk, DiskFile, Worker
 
 T = TypeVar("T")
@@ -20,7 +20,7 @@ _BLOCK_BYTES = 4096
 _CHECKED_BYTES = 1 << 20  # a file grows by this much between two checks of the free space
 
 
-class Scratch:
+class ScratchDirectory:
     """A directory of temporary files, and a worker thread for the job that uses them.
 
     The files never take the free space that is reserved for the log: a write fails with ENOSPC
@@ -63,8 +63,8 @@ class Scratch:
         try:
             self._disk.rmtree(self._directory)
         except OSError as error:
-            if error.errno not in NO_ROOM:  # otherwise the next start deletes them
-                raise disk_failure(self._directory, error) from error
+            if error.errno not in NO_SPACE_ERRNOS:  # otherwise the next start deletes them
+                raise classify_disk_error(self._directory, error) from error
 
     def create(self, name: str) -> DiskFile:
         """(worker) Create an empty file and open it. Raises OSError."""
@@ -76,7 +76,7 @@ class Scratch:
     def open(self, name: str) -> DiskFile:
         """(worker) Open an existing file. Raises OSError."""
         file = self._disk.open(f"{self._directory}/{name}")
-        require_space = partial(require_room, self._disk, self._directory)
+        require_space = partial(require_temporary_space, self._disk, self._directory)
         return _ScratchFile(file, self._checksums[name], require_space)
 
     def exists(self, name: str) -> bool:
@@ -125,7 +125,7 @@ class _ScratchFile:
         self._checksums[first : first + len(checksums)] = checksums
         self._size_bytes = max(self._size_bytes, end)
         self._written_bytes += len(data)
-        keep_pace(self._file, self._written_bytes, len(data))
+        sync_periodically(self._file, self._written_bytes, len(data))
 
     def truncate(self, length: int) -> None:
         while self._size_bytes < length:

@@ -29,10 +29,10 @@ class SnapshotFile:
     name: str
     creation_index: int
     page_size: int
-    last_frames: int
+    last_write_index: int
     size_bytes: int
     sha256: bytes
-    note: bytes = b""  # of the last write; empty if the sender does not provide it
+    metadata: bytes = b""  # of the last write; empty if the sender does not provide it
 
     @property
     def record(self) -> DatabaseRecord:
@@ -41,7 +41,7 @@ class SnapshotFile:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotHead:
+class SnapshotHeader:
     """The description of a snapshot without its pages. ``catalog`` is a serialized Catalog."""
 
     index: int
@@ -62,17 +62,25 @@ class SnapshotChunk:
     data: bytes
 
 
-def encode_head(head: SnapshotHead, *, with_notes: bool) -> bytes:
+def encode_header(header: SnapshotHeader, *, with_metadata: bool) -> bytes:
     """Return the payload of a ``snapshot.begin`` call. Older releases cannot read metadata."""
-    conf = head.conf_state
+    conf = header.conf_state
     files = [
-        [f.name, f.creation_index, f.page_size, f.last_frames, f.size_bytes, f.sha256, f.note]
-        for f in head.files
+        [
+            f.name,
+            f.creation_index,
+            f.page_size,
+            f.last_write_index,
+            f.size_bytes,
+            f.sha256,
+            f.metadata,
+        ]
+        for f in header.files
     ]
     return _seal(
         [
-            head.index,
-            head.term,
+            header.index,
+            header.term,
             [
                 list(conf.voters),
                 list(conf.voters_outgoing),
@@ -80,13 +88,13 @@ def encode_head(head: SnapshotHead, *, with_notes: bool) -> bytes:
                 list(conf.learners_next),
                 conf.auto_leave,
             ],
-            head.catalog,
-            files if with_notes else [fields[:-1] for fields in files],
+            header.catalog,
+            files if with_metadata else [fields[:-1] for fields in files],
         ]
     )
 
 
-def decode_head(data: bytes) -> SnapshotHead:
+def decode_header(data: bytes) -> SnapshotHeader:
     """Parse the payload of a ``snapshot.begin`` call. Raises SnapshotDamaged or NewerFormat."""
     index, term, conf, catalog, files = _unseal(data)
     voters, outgoing, learners, learners_next, auto_leave = conf
@@ -97,7 +105,7 @@ def decode_head(data: bytes) -> SnapshotHead:
         learners_next=tuple(learners_next),
         auto_leave=auto_leave,
     )
-    return SnapshotHead(index, term, conf_state, catalog, tuple(SnapshotFile(*f) for f in files))
+    return SnapshotHeader(index, term, conf_state, catalog, tuple(SnapshotFile(*f) for f in files))
 
 
 def encode_chunk(chunk: SnapshotChunk) -> bytes:
@@ -110,12 +118,12 @@ def decode_chunk(data: bytes) -> SnapshotChunk:
     return SnapshotChunk(*_unseal(data))
 
 
-def encode_place(first: int, second: int) -> bytes:
+def encode_int_pair(first: int, second: int) -> bytes:
     """Serialize a snapshot's (index, term), or the (file number, offset) at which to resume."""
     return _seal([first, second])
 
 
-def decode_place(data: bytes) -> tuple[int, int]:
+def decode_int_pair(data: bytes) -> tuple[int, int]:
     """Parse two integers from ``encode_int_pair``. Raises SnapshotDamaged or NewerFormat."""
     first, second = _unseal(data)
     return first, second

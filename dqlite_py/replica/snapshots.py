@@ -31,30 +31,30 @@ from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica import own_pages
-from dqlite_py.replica.catch_up import CatchUps
+from dqlite_py.replica.catch_up import CatchUpRetention
 from dqlite_py.replica.checkpoints import Checkpointer
 from dqlite_py.replica.databases import DatabaseSet
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.env import ReplicaEnv
 from dqlite_py.replica.file_copy import copy_database_file
-from dqlite_py.replica.full_disk import when_space_allows
+from dqlite_py.replica.full_disk import retry_while_disk_full
 from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.membership import Membership
+from dqlite_py.replica.membership import MembershipChanger
 from dqlite_py.replica.snapshot_messages import (
     SnapshotChunk,
     SnapshotFile,
-    SnapshotHead,
-    decode_place,
+    SnapshotHeader,
+    decode_int_pair,
     encode_chunk,
-    encode_head,
-    encode_place,
+    encode_header,
+    encode_int_pair,
 )
-from dqlite_py.replica.space import NO_ROOM, require_room
-from dqlite_py.replica.unfinished import SUFFIX as PARTS_SUFFIX
-from dqlite_py.replica.unfinished import packed, part_at, parts_record
+from dqlite_py.replica.space import NO_SPACE_ERRNOS, require_temporary_space
+from dqlite_py.replica.unfinished import PARTS_FILE_SUFFIX as PARTS_SUFFIX
+from dqlite_py.replica.unfinished import pack_part, parts_file_record, read_part
 
 # In the data directory; what a crash leaves there goes at the next start.
-_NO_ROOM_S = 30.0  # before a snapshot is retried after a disk was full
+_NO_SPACE_BACKOFF_S = 30.0  # before a snapshot is retried after a disk was full
 _KEEP_STAGE_S = 60.0
 _RETRY_STREAM_S = 10.0  # how long the log is retained for a stage without a transfer
 _OFFER_TICKS = 3  # how long a new stage is protected from replacement
@@ -62,14 +62,14 @@ _OFFER_TICKS = 3  # how long a new stage is protected from replacement
 
 @dataclass(slots=True)
 class _Stage:
-    head: SnapshotHead
+    header: SnapshotHeader
     directory: str
     used_s: float
     streams: int = 0
-    spoiled: bool = False  # a receiver found a wrong SHA-256, so a new stage is needed
+    is_corrupt: bool = False  # a receiver found a wrong SHA-256, so a new stage is needed
 
 
-class SnapshotSource:
+class SnapshotSender:
     """Stages snapshots and streams them to other members. Event loop only."""
 
     def __init__(
@@ -78,10 +78,10 @@ class SnapshotSource:
         databases: DatabaseSet,
         checkpointer: Checkpointer,
         storage: RaftStorage,
-        driver: Driver,
+        driver: RaftDriver,
         transport: PeerTransport,
-        membership: Membership,
-        catch_ups: CatchUps,
+        membership: MembershipChanger,
+        retention: CatchUpRetention,
     ) -> None:
         self._env = env
         self._databases = databases
@@ -91,55 +91,57 @@ class SnapshotSource:
         self._driver = driver
         self._transport = transport
         self._membership = membership
-        self._catch_ups = catch_ups
+        self._retention = retention
         self._stage: _Stage | None = None
         self._wanted = checkpointer.snapshot_wanted
         self._streaming: set[int] = set()
         self._full_until_s: dict[int, float] = {}  # the backoff of members with a full disk
-        self.sent = 0
+        self.sent_count = 0
 
     @property
-    def floor(self) -> int | None:
+    def retention_index(self) -> int | None:
         """The index beyond which the log must not be trimmed for snapshot recipients, or None."""
-        floors, stage = self._catch_ups.floors(), self._stage
+        floors, stage = self._retention.retention_indexes(), self._stage
         if stage and (stage.streams or self._env.clock.now_s() - stage.used_s < _RETRY_STREAM_S):
-            floors.append(stage.head.index)
+            floors.append(stage.header.index)
         return min(floors, default=None)
 
-    def _log_start(self, witness_id: int) -> Snapshot:
+    def _witness_snapshot(self, witness_id: int) -> Snapshot:
         """Return a witness's snapshot: only the catalog, at the earliest index that the log allows.
 
         A witness has no databases, so it needs no stage.
         """
-        first_with = self._env.history.first_with(
+        first_with = self._env.history.first_index_with_member(
             witness_id
         )  # the witness must be in the configuration
         index = max(self._storage.first_index() - 1, first_with)
-        version = self._env.history.at(index)
+        version = self._env.history.version_at(index)
         data = catalogs.encode(version.catalog)
         return Snapshot(index, self._storage.term(index), version.conf_state, data)
 
-    def current(self, to: int) -> Snapshot:
+    def snapshot_for(self, to: int) -> Snapshot:
         """Return the staged snapshot for member ``to``. The Raft core calls this.
 
         If there is no usable stage from which the log continues, this requests one and raises
         SnapshotTemporarilyUnavailable.
         """
         if self._is_witness(to):
-            return self._log_start(to)
+            return self._witness_snapshot(to)
         if self._env.clock.now_s() < self._full_until_s.get(to, 0.0):
             raise SnapshotTemporarilyUnavailable
         self._full_until_s.pop(to, None)
         stage = self._stage
         # A member refuses a snapshot whose configuration does not contain it. All other catalog
         # changes after the snapshot reach the member through the log.
-        oldest = max(self._storage.first_index() - 1, self._env.history.first_with(to))
-        if stage is None or stage.spoiled or stage.head.index < oldest:
+        oldest = max(self._storage.first_index() - 1, self._env.history.first_index_with_member(to))
+        if stage is None or stage.is_corrupt or stage.header.index < oldest:
             self._wanted.set()
             raise SnapshotTemporarilyUnavailable
         stage.used_s = self._env.clock.now_s()
-        head = stage.head
-        return Snapshot(index=head.index, term=head.term, conf_state=head.conf_state, data=b"")
+        header = stage.header
+        return Snapshot(
+            index=header.index, term=header.term, conf_state=header.conf_state, data=b""
+        )
 
     def _is_witness(self, member_id: int) -> bool:
         member = self._env.history.latest.catalog.member(member_id)
@@ -169,8 +171,8 @@ class SnapshotSource:
             await self._remove(stage.directory)
 
     async def _remove(self, directory: str) -> None:
-        await when_space_allows(
-            lambda: self._env.files.run(partial(self._env.disk.rmtree, directory))
+        await retry_while_disk_full(
+            lambda: self._env.file_worker.run(partial(self._env.disk.rmtree, directory))
         )
 
     async def _make_stage(self) -> None:
@@ -178,19 +180,21 @@ class SnapshotSource:
         if old is not None and old.streams:  # pragma: no cover - concurrent snapshot
             return  # the core repeats its request until the transfer has ended
         self._stage = None  # no transfer may start on a stage that is about to be deleted
-        async with self._checkpointer.still():
+        async with self._checkpointer.exclusive():
             copies: list[SnapshotFile] | None
             try:
                 # A joining member may not support deltas. None were made after its addition, so
                 # draining ensures that none follow the snapshot.
-                index = await self._checkpointer.completed_at(drained=True)
-                version = self._env.history.at(index)
+                index = await self._checkpointer.checkpoint_until_complete(drained=True)
+                version = self._env.history.version_at(index)
                 term = self._storage.term(index)
                 directory = f"{self._directory}/{index}"
-                await self._env.files.run(lambda: self._prepare(directory))
+                await self._env.file_worker.run(lambda: self._prepare(directory))
                 copies = await self._copies(version.catalog, directory)
             except CorruptFile as error:
-                if not self._databases.heals(error):  # pragma: no cover - no peer to repair from
+                if not self._databases.try_repair(
+                    error
+                ):  # pragma: no cover - no peer to repair from
                     raise
                 copies = None
             except (CopyRefused, DiskFull):
@@ -199,23 +203,23 @@ class SnapshotSource:
             # The disk is full or a file is damaged. The waiting member may be needed for a quorum,
             # so let another leader try. Stopping instead could take down one leader after another.
             await self._remove(self._directory)
-            await self._membership.lead_elsewhere(self._storage.first_index())
-            await asyncio.sleep(_NO_ROOM_S)
+            await self._membership.try_transfer_leadership(self._storage.first_index())
+            await asyncio.sleep(_NO_SPACE_BACKOFF_S)
             return
-        catalog = catalogs.encode(self._driver.stamper.recorded_in(version.catalog))
-        head = SnapshotHead(index, term, version.conf_state, catalog, tuple(copies))
-        self._stage = _Stage(head, directory, self._env.clock.now_s())
+        catalog = catalogs.encode(self._driver.stamper.with_stamp_state(version.catalog))
+        header = SnapshotHeader(index, term, version.conf_state, catalog, tuple(copies))
+        self._stage = _Stage(header, directory, self._env.clock.now_s())
 
     async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile] | None:
         """Copy all databases of a catalog into ``directory``; return None if the disk is full."""
         # No checkpoint runs while the lock is held, so the files do not change.
-        present = self._databases.as_of(wanted)
+        present = self._databases.listed_in(wanted)
         try:
             copies = [await self._copy(hosted, directory) for hosted in present]
-            begun = [hosted for hosted in present if hosted.unfinished_at_base]
+            begun = [hosted for hosted in present if hosted.partial_indexes_at_base]
             copies += [await self._copy_parts(hosted, directory) for hosted in begun]
         except OSError as error:
-            if error.errno not in NO_ROOM:  # pragma: no cover - disk error
+            if error.errno not in NO_SPACE_ERRNOS:  # pragma: no cover - disk error
                 raise DiskFailed(path=directory, detail=str(error)) from error
             return None
         return copies
@@ -226,35 +230,35 @@ class SnapshotSource:
 
     async def _copy(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
         record = hosted.record
-        last_frames, note = hosted.base_frames, hosted.base_note
+        last_write_index, metadata = hosted.base_write_index, hosted.base_metadata
         path = f"{directory}/{record.name}"
         chunk_bytes = self._env.limits.snapshot_chunk_bytes
         copy = partial(copy_database_file, hosted.db, self._env.disk, path, chunk_bytes)
-        size_bytes, digest = await hosted.checkpointer.run(copy)
+        size_bytes, digest = await hosted.checkpoint_worker.run(copy)
         return SnapshotFile(
             record.name,
             record.creation_index,
             record.page_size,
-            last_frames,
+            last_write_index,
             size_bytes,
             digest,
-            note,
+            metadata,
         )
 
     async def _copy_parts(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
         """Copy the parts of an incomplete multi-part transaction from the log into the stage."""
-        record = parts_record(hosted.record)
+        record = parts_file_record(hosted.record)
         path, digest, size_bytes = f"{directory}/{record.name}", sha256(), 0
 
         def write(data: bytes) -> None:
-            require_room(self._env.disk, directory, len(data))
+            require_temporary_space(self._env.disk, directory, len(data))
             with closing(self._env.disk.open(path, create=not size_bytes)) as file:
                 file.pwrite(data, size_bytes)
             digest.update(data)
 
-        for index in hosted.unfinished_at_base:
-            data = packed(index, part_at(index, hosted.received, self._storage))
-            await self._env.files.run(partial(write, data))
+        for index in hosted.partial_indexes_at_base:
+            data = pack_part(index, read_part(index, hosted.snapshot_parts, self._storage))
+            await self._env.file_worker.run(partial(write, data))
             size_bytes += len(data)
         return SnapshotFile(
             record.name, record.creation_index, record.page_size, 0, size_bytes, digest.digest()
@@ -267,10 +271,12 @@ class SnapshotSource:
         assert snapshot is not None
         if self._is_witness(message.to):
             self._transport.send(message)
-            self._driver.snapshot_sent(message.to, True)
+            self._driver.report_snapshot(message.to, True)
             return
-        if message.to in self._streaming or stage is None or stage.head.index != snapshot.index:
-            self._driver.snapshot_sent(message.to, False)  # pragma: no cover - concurrent file swap
+        if message.to in self._streaming or stage is None or stage.header.index != snapshot.index:
+            self._driver.report_snapshot(
+                message.to, False
+            )  # pragma: no cover - concurrent file swap
             return  # pragma: no cover
         self._streaming.add(message.to)
         stage.streams += 1
@@ -286,7 +292,7 @@ class SnapshotSource:
         except Fatal as error:
             self._env.tasks.fail(error)
         except SnapshotDamaged:
-            stage.spoiled = True
+            stage.is_corrupt = True
         except CopyRefused:
             is_refused = True
         except DqliteError:
@@ -295,72 +301,81 @@ class SnapshotSource:
             self._env.tasks.fail(DiskFailed(path=stage.directory, detail=str(error)))
         finally:
             counters.snapshots_sending[message.to] -= 1
-            (counters.snapshots_sent if ok else counters.snapshots_not_sent)[message.to] += 1
+            (counters.snapshots_sent if ok else counters.snapshots_failed)[message.to] += 1
             if ok:
                 counters.snapshot_send_s[message.to].observe(self._env.clock.now_s() - began_s)
             self._streaming.discard(message.to)
             stage.streams -= 1
             stage.used_s = self._env.clock.now_s()
         if is_refused:  # the recipient's disk is full, so do not retain the log for it
-            self._full_until_s[message.to] = stage.used_s + _NO_ROOM_S
+            self._full_until_s[message.to] = stage.used_s + _NO_SPACE_BACKOFF_S
             stage.used_s -= _RETRY_STREAM_S
         if ok:
-            self.sent += 1
-            self._catch_ups.snapshot_sent(message.to, stage.head.index, stage.used_s - began_s)
+            self.sent_count += 1
+            self._retention.snapshot_sent(message.to, stage.header.index, stage.used_s - began_s)
             self._transport.send(message)
-        self._driver.snapshot_sent(message.to, ok)
+        self._driver.report_snapshot(message.to, ok)
 
     async def _transfer(self, to: int, stage: _Stage) -> None:
         timeout_s = self._env.limits.snapshot_call_timeout_s
-        head = stage.head
+        header = stage.header
         call = self._transport.call
-        said = self._transport.introductions().get(to)
-        with_notes = said is not None and said.version >= FeatureVersion.SNAPSHOT_METADATA
-        begin = encode_head(head, with_notes=with_notes)
-        answer = await call(to, "snapshot.begin", begin, timeout_s)
-        file_number, offset = decode_place(answer)
-        while file_number < len(head.files):
-            size_bytes = head.files[file_number].size_bytes
+        introduction = self._transport.peer_infos().get(to)
+        with_metadata = (
+            introduction is not None
+            and introduction.protocol_version >= FeatureVersion.SNAPSHOT_METADATA
+        )
+        begin = encode_header(header, with_metadata=with_metadata)
+        response = await call(to, "snapshot.begin", begin, timeout_s)
+        file_number, offset = decode_int_pair(response)
+        while file_number < len(header.files):
+            size_bytes = header.files[file_number].size_bytes
             while offset < size_bytes:
-                own = await self._own(to, stage, file_number, offset)
-                page_size = head.files[file_number].page_size
-                asked_end = min(size_bytes, offset + len(own) * page_size) if own else size_bytes
-                lacking = own_pages.lacking(own, offset, page_size, asked_end)
-                for start, end in lacking if own else [(offset, size_bytes)]:
+                reusable = await self._query_reusable_pages(to, stage, file_number, offset)
+                page_size = header.files[file_number].page_size
+                asked_end = (
+                    min(size_bytes, offset + len(reusable) * page_size) if reusable else size_bytes
+                )
+                lacking = own_pages.missing_ranges(reusable, offset, page_size, asked_end)
+                for start, end in lacking if reusable else [(offset, size_bytes)]:
                     await self._send(to, stage, file_number, start, end)
                 offset = asked_end
             file_number, offset = file_number + 1, 0
-        await call(to, "snapshot.finish", encode_place(head.index, head.term), timeout_s)
+        await call(to, "snapshot.finish", encode_int_pair(header.index, header.term), timeout_s)
 
-    async def _own(self, to: int, stage: _Stage, file_number: int, offset: int) -> bytes:
+    async def _query_reusable_pages(
+        self, to: int, stage: _Stage, file_number: int, offset: int
+    ) -> bytes:
         """Query which of the next pages a member already has. The result is empty if unknown."""
-        head, file = stage.head, stage.head.files[file_number]
+        header, file = stage.header, stage.header.files[file_number]
         if file.name.endswith(PARTS_SUFFIX) or offset % file.page_size:
             return b""
         path = f"{stage.directory}/{file.name}"
 
         def name() -> bytes:
-            image = self._read(path, offset, own_pages.ASKED_BYTES)
-            return own_pages.digests(image, file.page_size)
+            image = self._read(path, offset, own_pages.DIGEST_WINDOW_BYTES)
+            return own_pages.page_digests(image, file.page_size)
 
-        named = await self._env.files.run(name)
-        question = SnapshotChunk(head.index, head.term, file_number, offset, named)
+        digests = await self._env.file_worker.run(name)
+        request = SnapshotChunk(header.index, header.term, file_number, offset, digests)
         timeout_s = self._env.limits.snapshot_call_timeout_s
         try:
-            return await self._transport.call(to, own_pages.CALL, encode_chunk(question), timeout_s)
+            return await self._transport.call(
+                to, own_pages.PAGE_DIGESTS_CALL, encode_chunk(request), timeout_s
+            )
         except PeerFailed:
             return b""  # its release does not support the call
 
     async def _send(self, to: int, stage: _Stage, file_number: int, start: int, end: int) -> None:
         """Send a byte range of one staged file to a member, in chunks."""
-        head, limits = stage.head, self._env.limits
-        path = f"{stage.directory}/{head.files[file_number].name}"
+        header, limits = stage.header, self._env.limits
+        path = f"{stage.directory}/{header.files[file_number].name}"
         while start < end:
             length = min(limits.snapshot_chunk_bytes, end - start)
-            data = await self._env.files.run(partial(self._read, path, start, length))
+            data = await self._env.file_worker.run(partial(self._read, path, start, length))
             if not data:
                 raise CorruptFile(path=path, detail=f"the copy ends at {start}")
-            chunk = encode_chunk(SnapshotChunk(head.index, head.term, file_number, start, data))
+            chunk = encode_chunk(SnapshotChunk(header.index, header.term, file_number, start, data))
             await self._transport.call(to, "snapshot.chunk", chunk, limits.snapshot_call_timeout_s)
             start += len(data)
 

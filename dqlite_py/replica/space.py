@@ -17,43 +17,43 @@ from dqlite_py.errors import DiskFailed
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
-NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
-REPORT_CALL: Final = "space.report"
+NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
+SPACE_REPORT_CALL: Final = "space.report"
 
 _MIB: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Floors:
+class FreeSpaceFloors:
     """The free bytes that must remain on one disk after each kind of write, highest first."""
 
     sql_bytes: int  # writes that make an SQL database larger, and restores
     temporary_bytes: int  # spooled results, sort files, and copies for backups and members
-    in_place_bytes: int  # SQL writes that reuse the existing pages of their database
+    sql_in_place_bytes: int  # SQL writes that reuse the existing pages of their database
     keys_bytes: int  # writes that add etcd keys or leases
     reserve_bytes: int  # large SQL deletions
 
     @staticmethod
-    def for_capacity(capacity_bytes: int) -> Floors:
+    def for_capacity(capacity_bytes: int) -> FreeSpaceFloors:
         """Return the floors of a file system of this total size; 0 means that it is unknown.
 
         SQL leaves 2% free (64 MiB to 1 GiB), and keys leave 0.5% (32 MiB to 256 MiB). On a disk of
         less than 256 MiB they leave a quarter and an eighth.
         """
-        least_bytes = min(64 * _MIB, capacity_bytes // 4 or 64 * _MIB)
-        sql_bytes = min(max(capacity_bytes // 50, least_bytes), 1024 * _MIB)
-        keys_bytes = min(max(capacity_bytes // 200, least_bytes // 2), 256 * _MIB)
+        min_bytes = min(64 * _MIB, capacity_bytes // 4 or 64 * _MIB)
+        sql_bytes = min(max(capacity_bytes // 50, min_bytes), 1024 * _MIB)
+        keys_bytes = min(max(capacity_bytes // 200, min_bytes // 2), 256 * _MIB)
         step_bytes = (sql_bytes - keys_bytes) // 4
-        return Floors(
+        return FreeSpaceFloors(
             sql_bytes=sql_bytes,
             temporary_bytes=sql_bytes - step_bytes,
-            in_place_bytes=sql_bytes - 2 * step_bytes,
+            sql_in_place_bytes=sql_bytes - 2 * step_bytes,
             keys_bytes=keys_bytes,
             reserve_bytes=keys_bytes // 4,
         )
 
 
-SMALLEST_FLOORS: Final = Floors.for_capacity(0)
+SMALLEST_FLOORS: Final = FreeSpaceFloors.for_capacity(0)
 
 
 class SpaceReport(NamedTuple):
@@ -65,7 +65,7 @@ class SpaceReport(NamedTuple):
     applied_index: int
 
     @staticmethod
-    def measure(disk: Disk, directory: str, owed_bytes: int, applied_index: int) -> SpaceReport:
+    def measure(disk: Disk, directory: str, pending_bytes: int, applied_index: int) -> SpaceReport:
         """Measure the disk of a member that has yet to write ``pending_bytes``. Raises DiskFailed.
 
         This reads no disk block, so the event loop may call it.
@@ -74,7 +74,7 @@ class SpaceReport(NamedTuple):
             free_bytes, capacity_bytes = disk.free_bytes(directory), disk.capacity_bytes(directory)
         except OSError as error:
             raise DiskFailed(path=directory, detail=str(error)) from error
-        return SpaceReport(free_bytes, capacity_bytes, free_bytes - owed_bytes, applied_index)
+        return SpaceReport(free_bytes, capacity_bytes, free_bytes - pending_bytes, applied_index)
 
     @staticmethod
     def unpack(fields: Sequence[int]) -> SpaceReport:
@@ -87,28 +87,28 @@ class SpaceReport(NamedTuple):
         return packed
 
     @property
-    def floors(self) -> Floors:
+    def floors(self) -> FreeSpaceFloors:
         """The free-space floors for a disk of this capacity."""
-        return Floors.for_capacity(self.capacity_bytes)
+        return FreeSpaceFloors.for_capacity(self.capacity_bytes)
 
 
-def temporary_room_bytes(disk: Disk, directory: str) -> int:
+def available_temporary_bytes(disk: Disk, directory: str) -> int:
     """Return how many more bytes of temporary files fit in an existing ``directory``. Blocks."""
-    floors = Floors.for_capacity(disk.capacity_bytes(directory))
+    floors = FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory))
     return max(0, disk.free_bytes(directory) - floors.temporary_bytes)
 
 
-def require_room(disk: Disk, directory: str, size_bytes: int) -> None:
+def require_temporary_space(disk: Disk, directory: str, size_bytes: int) -> None:
     """Raise OSError (ENOSPC) unless a temporary file of ``size_bytes`` fits. Blocks."""
-    if temporary_room_bytes(disk, directory) < max(1, size_bytes):
+    if available_temporary_bytes(disk, directory) < max(1, size_bytes):
         raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")
 
 
-def require_journal_room(disk: Disk, directory: str, size_bytes: int) -> None:
+def require_journal_space(disk: Disk, directory: str, size_bytes: int) -> None:
     """Raise OSError (ENOSPC) unless a statement journal of this size fits above the reserve.
 
     Journals have the lowest floor, because deletions need them on a nearly full disk too.
     """
-    reserve_bytes = Floors.for_capacity(disk.capacity_bytes(directory)).reserve_bytes
+    reserve_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory)).reserve_bytes
     if disk.free_bytes(directory) < size_bytes + reserve_bytes:
         raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")

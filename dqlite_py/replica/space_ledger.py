@@ -12,25 +12,25 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, Protocol
 
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.space import Floors, SpaceReport
+from dqlite_py.replica.space import FreeSpaceFloors, SpaceReport
 
 # A member that lags by more entries is charged for the newest ones only.
-_CHARGES_MAX: Final = 8192
+_MAX_CHARGES: Final = 8192
 # In this time a member that is short of space checkpoints and trims its log.
 _RECLAIM_S: Final = 4.0
 
 
-class Cost(NamedTuple):
+class DiskCost(NamedTuple):
     """The disk space that writes need on a server and on a witness until they are checkpointed."""
 
     server_bytes: int
     witness_bytes: int  # a witness stores only the log
 
 
-NO_COST: Final = Cost(0, 0)
+NO_DISK_COST: Final = DiskCost(0, 0)
 
 
-class Shortage(NamedTuple):
+class SpaceShortage(NamedTuple):
     """The amounts that explain why a write does not fit on a member's disk."""
 
     member: str
@@ -39,10 +39,10 @@ class Shortage(NamedTuple):
     floor_bytes: int
 
 
-class Reservation(Protocol):
+class SpaceReservation(Protocol):
     """The disk space that a running transaction has claimed."""
 
-    cost: Cost  # so far; updated by the transaction's writer thread
+    cost: DiskCost  # so far; updated by the transaction's writer thread
 
 
 class _Totals(NamedTuple):
@@ -57,7 +57,7 @@ class _Account(NamedTuple):
     """One member's disk. Its available space is a base value minus the matching running total."""
 
     member: Member
-    floors: Floors
+    floors: FreeSpaceFloors
     base_bytes: int
     keys_base_bytes: int
 
@@ -77,10 +77,10 @@ class SpaceLedger:
         self._paused_until_s = -math.inf
         self.full_members: frozenset[int] = frozenset()
         self._totals = _Totals(0, 0, 0)
-        self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_CHARGES_MAX)  # totals before each
+        self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_MAX_CHARGES)  # totals before each
         self._accounts: tuple[_Account, ...] = ()
         self._keys_limit_bytes = math.inf  # the total for keys at which the first member is full
-        self.reservations: dict[int, Reservation] = {}  # by the creation index of the database
+        self.reservations: dict[int, SpaceReservation] = {}  # by the creation index of the database
 
     def charge(self, index: int, server_bytes: int, witness_bytes: int, *, keys: bool) -> None:
         """Count a write that ends with the entry at ``index``, until reports cover it."""
@@ -92,11 +92,11 @@ class SpaceLedger:
             before.keys_bytes + keys * server_bytes,
         )
 
-    def forget_charges(self) -> None:
+    def clear_charges(self) -> None:
         """Discard the charges after a change of role, as their indexes may be reused."""
         self._charges.clear()
 
-    def settle(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
+    def update_from_reports(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
         """Rebuild the accounts from the members' reports. A member without one limits no write."""
         accounts: list[_Account] = []
         charges = self._charges
@@ -121,7 +121,7 @@ class SpaceLedger:
         )
 
     @property
-    def needs_reports(self) -> bool:
+    def needs_fresh_reports(self) -> bool:
         """Whether unreported writes exceed 1/16 of any server's space above the SQL floor."""
         if not self._charges:
             return False
@@ -136,18 +136,22 @@ class SpaceLedger:
     # --- keys -----------------------------------------------------------------------------------
     # SQL writes in progress do not count here: they leave the space for keys free, and part of
     # their cost is already in the reports.
-    def expect_keys(self, cost_bytes: int) -> None:
+    def raise_alarms_for_batch(self, cost_bytes: int) -> None:
         """Raise the NOSPACE alarm of each member on which a batch of this cost would not fit."""
         if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
-            full = {each.member.id for each in self._accounts if self._keys_room(each) < cost_bytes}
+            full = {
+                each.member.id
+                for each in self._accounts
+                if self._free_bytes_for_keys(each) < cost_bytes
+            }
             self.set_alarms(self.full_members | full)
 
-    def review_alarms(self) -> None:
+    def update_alarms(self) -> None:
         """Raise or clear each member's NOSPACE alarm. Clearing needs a margin against flapping."""
         full = set()
         for account in self._accounts:
             is_raised = account.member.id in self.full_members
-            if self._keys_room(account) < is_raised * (account.floors.keys_bytes // 8):
+            if self._free_bytes_for_keys(account) < is_raised * (account.floors.keys_bytes // 8):
                 full.add(account.member.id)
         self.set_alarms(frozenset(full))
 
@@ -157,11 +161,11 @@ class SpaceLedger:
             self.full_members = member_ids
             self._alarms_changed(member_ids)
 
-    def _keys_room(self, account: _Account) -> int:
+    def _free_bytes_for_keys(self, account: _Account) -> int:
         return account.keys_base_bytes - self._totals.keys_bytes - account.floors.keys_bytes
 
     # --- SQL ------------------------------------------------------------------------------------
-    def overdraw(self, cost: Cost) -> None:
+    def pace_deletion(self, cost: DiskCost) -> None:
         """Count a deletion that was admitted below the reserve, and pause SQL writes if necessary.
 
         Such deletions may use the size of the reserve per ``_RECLAIM_S``, in bursts of half that
@@ -173,13 +177,16 @@ class SpaceLedger:
             self._paused_until_s = start_s + _RECLAIM_S * cost.server_bytes / reserve_bytes
 
     @property
-    def is_paused(self) -> bool:
+    def are_sql_writes_paused(self) -> bool:
         """Whether SQL writes must wait until the space of recent deletions is reclaimed."""
         return self._now_s() < self._paused_until_s
 
-    def shortage(
-        self, cost: Cost, floor_of: Callable[[Floors], int | None], own: Reservation | None = None
-    ) -> Shortage | None:
+    def find_shortage(
+        self,
+        cost: DiskCost,
+        floor_of: Callable[[FreeSpaceFloors], int | None],
+        own: SpaceReservation | None = None,
+    ) -> SpaceShortage | None:
         """(any thread) Return the first member's shortage if a write does not fit; otherwise None.
 
         ``floor_of`` selects the floor that must remain free, or returns None to skip a member. A
@@ -194,5 +201,5 @@ class SpaceLedger:
             available_bytes = base_bytes - totals[kind] - sum(other[kind] for other in others)
             if floor_bytes is not None and available_bytes - cost[kind] < floor_bytes:
                 name = member.name or f"{member.id:x}"
-                return Shortage(name, available_bytes, cost[kind], floor_bytes)
+                return SpaceShortage(name, available_bytes, cost[kind], floor_bytes)
         return None

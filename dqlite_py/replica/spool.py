@@ -8,11 +8,11 @@ from typing import Any
 
 from dqlite_py.crc32 import crc32
 from dqlite_py.errors import CopyRefused, CorruptFile, DiskFailed, DiskFull, ReadInterrupted
-from dqlite_py.replica.space import NO_ROOM, require_room
+from dqlite_py.replica.space import NO_SPACE_ERRNOS, require_temporary_space
 from dqlite_py.seams import Disk, Worker
 
 
-class Spool:
+class ResultSpool:
     """A temporary file for a query result that is too large for memory. The owner closes it.
 
     Spooling lets a read transaction end as soon as SQLite has produced all rows, however slow the
@@ -49,7 +49,7 @@ class Spool:
             directory = self._path.rpartition("/")[0]
             if not self._exists:
                 self._disk.mkdir(directory)
-            require_room(self._disk, directory, len(data))
+            require_temporary_space(self._disk, directory, len(data))
             file = self._disk.open(self._path, create=not self._exists)
             self._exists = True
             try:
@@ -59,7 +59,7 @@ class Spool:
         except OSError as error:  # pragma: no cover - disk error
             if self._closed:
                 raise ReadInterrupted from error
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE_ERRNOS:
                 raise CopyRefused from error
             raise DiskFailed(path=self._path, detail=str(error)) from error
         self._checksums[self._size_bytes] = crc32(data)

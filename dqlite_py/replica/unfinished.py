@@ -15,54 +15,54 @@ from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.catalog import DatabaseRecord
 from dqlite_py.seams import Disk
-from dqlite_py.vfs.sums import DamagedPageError, PageSums
+from dqlite_py.vfs.sums import DamagedPageError, PageChecksums
 
-SUFFIX: Final = "+parts"  # database names cannot contain a plus sign
+PARTS_FILE_SUFFIX: Final = "+parts"  # database names cannot contain a plus sign
 _HEAD: Final = struct.Struct(">QI")  # the log index and length of a part
 
 
-def parts_record(record: DatabaseRecord) -> DatabaseRecord:
+def parts_file_record(record: DatabaseRecord) -> DatabaseRecord:
     """Return the record under which a database's parts file is stored and sent like a database."""
-    return DatabaseRecord(record.name + SUFFIX, record.creation_index, record.page_size)
+    return DatabaseRecord(record.name + PARTS_FILE_SUFFIX, record.creation_index, record.page_size)
 
 
-class ReceivedParts:
+class SnapshotPartsFile:
     """A file with the transaction parts that arrived in a snapshot and are not in the local log."""
 
-    def __init__(self, disk: Disk, path: str, page_size: int, sums: array[int] | None) -> None:
+    def __init__(self, disk: Disk, path: str, page_size: int, checksums: array[int] | None) -> None:
         """Index the parts in the file at ``path``. Raises CorruptFile or DiskFailed.
 
         ``checksums`` has one checksum per ``page_size`` bytes of the file. It is None if an older
         release received the file.
         """
         self._page_size = page_size
-        self._sums = PageSums(page_size, sums)
+        self._checksums = PageChecksums(page_size, checksums)
         self._disk = disk
         self._path = path
-        self._places: dict[int, tuple[int, int]] = {}
+        self._extents: dict[int, tuple[int, int]] = {}
         offset = 0
         while head := self._read(_HEAD.size, offset):
             index, length = _HEAD.unpack(head)
-            self._places[index] = offset + _HEAD.size, length
+            self._extents[index] = offset + _HEAD.size, length
             offset += _HEAD.size + length
 
     @property
-    def indexes(self) -> list[int]:
+    def log_indexes(self) -> list[int]:
         """The log indexes of the parts in this file."""
-        return list(self._places)
+        return list(self._extents)
 
     def get(self, index: int) -> bytes | None:
         """Return the data of the entry at ``index``, or None if this file does not contain it."""
-        place = self._places.get(index)
-        return None if place is None else self._read(place[1], place[0])
+        extent = self._extents.get(index)
+        return None if extent is None else self._read(extent[1], extent[0])
 
     def _read(self, length: int, offset: int) -> bytes:
         skipped = offset % self._page_size
-        whole_bytes = skipped + length + -(skipped + length) % self._page_size
+        aligned_bytes = skipped + length + -(skipped + length) % self._page_size
         try:
             with closing(self._disk.open(self._path)) as file:
-                pages = file.pread(whole_bytes, offset - skipped)
-            self._sums.check(pages, offset - skipped, whole_bytes)
+                pages = file.pread(aligned_bytes, offset - skipped)
+            self._checksums.verify(pages, offset - skipped, aligned_bytes)
         except OSError as error:  # pragma: no cover - disk error
             raise DiskFailed(path=self._path, detail=str(error)) from error
         except DamagedPageError as error:
@@ -73,12 +73,12 @@ class ReceivedParts:
         return data
 
 
-def part_at(index: int, received: ReceivedParts | None, storage: RaftStorage) -> bytes:
+def read_part(index: int, received: SnapshotPartsFile | None, storage: RaftStorage) -> bytes:
     """Return the entry data of an earlier part, from the snapshot's parts file or from the log."""
-    found = None if received is None else received.get(index)
-    return storage.entries(index, index + 1, 1)[0].data if found is None else found
+    data = None if received is None else received.get(index)
+    return storage.entries(index, index + 1, 1)[0].data if data is None else data
 
 
-def packed(index: int, data: bytes) -> bytes:
+def pack_part(index: int, data: bytes) -> bytes:
     """Serialize one part in the format that ``SnapshotPartsFile`` reads."""
     return _HEAD.pack(index, len(data)) + data

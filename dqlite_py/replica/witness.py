@@ -18,10 +18,10 @@ import msgpack
 from dqlite_py.errors import DiskFull, DqliteError, NoLeader, NotLeader, StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import MANIFEST_FILE, DataDir
-from dqlite_py.journal.log_writer import StorageLimits
-from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.log_writer import LogStorageLimits
+from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.peers.contract import CallAnswer, PeerIdentity, TransportLimits
+from dqlite_py.peers.contract import PeerCallResult, PeerIdentity, TransportLimits
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import (
     ConfChange,
@@ -36,45 +36,50 @@ from dqlite_py.raft import (
 )
 from dqlite_py.records import dataclass
 from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.addresses import OwnAddresses, Whereabouts
-from dqlite_py.replica.catalog import CatalogHistory, Version
-from dqlite_py.replica.distances import Distances
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.addresses import AddressLookup, PeerUrlPublisher
+from dqlite_py.replica.catalog import CatalogHistory, CatalogVersion
+from dqlite_py.replica.distances import PeerLatencyMonitor
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.env import EventLogger, ReplicaEnv
-from dqlite_py.replica.full_disk import when_space_allows
+from dqlite_py.replica.full_disk import retry_while_disk_full
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.log_preallocator import NextSegment
-from dqlite_py.replica.member_changes import LACKS, UNKNOWN, apply_change, decode_context
+from dqlite_py.replica.log_preallocator import LogPreallocator
+from dqlite_py.replica.member_changes import (
+    COVERAGE_INCOMPLETE,
+    COVERAGE_UNKNOWN,
+    apply_member_change,
+    decode_change_context,
+)
 from dqlite_py.replica.owned_tasks import FileWorker
-from dqlite_py.replica.peer_port import PeerPort
-from dqlite_py.replica.raft_setup import LogView, core_config
-from dqlite_py.replica.reachability import Absences, Neighbours
+from dqlite_py.replica.peer_port import PeerEventHandler
+from dqlite_py.replica.raft_setup import ReplicaLogReader, raft_config
+from dqlite_py.replica.reachability import PeerView, UnreachablePeers
 from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.replica.space import REPORT_CALL, SpaceReport
-from dqlite_py.replica.ticks import Ticks
-from dqlite_py.seams import Clock, Disk, Network, Random, Worker, Workers
+from dqlite_py.replica.space import SPACE_REPORT_CALL, SpaceReport
+from dqlite_py.replica.ticks import RaftTicker
+from dqlite_py.seams import Clock, Disk, Network, Random, Worker, WorkerFactory
 
 if TYPE_CHECKING:
     from dqlite_py.replica.hosted import HostedDatabase
 
-HELD_CALL: Final = "log.held"
-_LOOK_S: Final = 1.0
-_MARKS: Final = 32  # of the log's size, when the log is at its limit
-_LOOKS_AFTER_A_RETURN: Final = 10
+MATCH_INDEXES_CALL: Final = "log.held"
+_POLL_S: Final = 1.0
+_SIZE_SAMPLES: Final = 32  # of the log's size, when the log is at its limit
+_POLLS_AFTER_PEER_CHANGE: Final = 10
 _RESERVE_BYTES_MAX: Final = 4 << 20  # a witness writes only the log and its manifest
 
 
 @dataclass(frozen=True, slots=True)
-class TailLimits:
+class WitnessLogLimits:
     """The limits on the log that a witness retains for servers that are behind."""
 
-    log_bytes: int = 256 << 20
-    entries: int = 200_000  # each uses 24 bytes of memory
+    max_bytes: int = 256 << 20
+    max_entries: int = 200_000  # each uses 24 bytes of memory
 
     @property
-    def step_bytes(self) -> int:
+    def trim_step_bytes(self) -> int:
         """How much the log grows between two attempts to trim it."""
-        return self.log_bytes // _MARKS
+        return self.max_bytes // _SIZE_SAMPLES
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,25 +91,25 @@ class WitnessSettings:
     report: EventLogger
     warn: EventLogger  # logs events that need an operator's attention
     limits: ReplicaLimits = field(default_factory=ReplicaLimits)
-    tail: TailLimits = field(default_factory=TailLimits)
-    storage_limits: StorageLimits = field(default_factory=StorageLimits)
-    product: str = ""
+    log_limits: WitnessLogLimits = field(default_factory=WitnessLogLimits)
+    storage_limits: LogStorageLimits = field(default_factory=LogStorageLimits)
+    product_version: str = ""
     peer_urls: tuple[str, ...] = ()  # this field and the next are as in ``ReplicaSettings``
-    found_at: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    extra_peer_urls: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Outside:
+class WitnessSeams:
     """The seams through which a witness reaches clock, threads, disk, network and randomness."""
 
     clock: Clock
-    workers: Workers
+    workers: WorkerFactory
     disk: Disk
     network: Network
     random: Random
 
 
-class Tail:
+class WitnessRetention:
     """Decides which log entries a witness retains. It performs no I/O.
 
     A new leader does not know the match index of an unreachable server, so the last index that this
@@ -112,75 +117,83 @@ class Tail:
     witness started.
     """
 
-    def __init__(self, limits: TailLimits) -> None:
+    def __init__(self, limits: WitnessLogLimits) -> None:
         self._limits = limits
-        self._held: dict[int, int] = {}  # the last log index of each server
-        self._marks: deque[tuple[int, int]] = deque()  # an index, and the bytes written up to it
+        self._match_indexes: dict[int, int] = {}  # the last log index of each server
+        self._size_samples: deque[tuple[int, int]] = (
+            deque()
+        )  # an index, and the bytes written up to it
 
-    def heard(self, held: Mapping[int, int]) -> None:
+    def update_match_indexes(self, match_indexes: Mapping[int, int]) -> None:
         """Record the servers' match indexes from the leader, which sends 0 where it has none.
 
         A lower index than before means that the server's disk was restored from an older copy. It
         is ignored if all indexes are lower, because that is a new leader that does not know the
         commit index yet.
         """
-        known = self._held
-        is_recent = max(held.values(), default=0) >= max(known.values(), default=0)
-        self._held = {
+        known = self._match_indexes
+        is_recent = max(match_indexes.values(), default=0) >= max(known.values(), default=0)
+        self._match_indexes = {
             one: index if index and is_recent else max(index, known.get(one, 0))
-            for one, index in held.items()
+            for one, index in match_indexes.items()
         }
 
-    def grown(self, last: int, written_bytes: int) -> bool:
+    def record_growth(self, last: int, written_bytes: int) -> bool:
         """Sample the size of the log; return whether it has grown enough to try a trim."""
-        if self._marks and written_bytes - self._marks[-1][1] < self._limits.step_bytes:
+        if (
+            self._size_samples
+            and written_bytes - self._size_samples[-1][1] < self._limits.trim_step_bytes
+        ):
             return False
-        self._marks.append((last, written_bytes))
+        self._size_samples.append((last, written_bytes))
         return True
 
-    def found(self, storage: RaftStorage) -> None:
+    def load_from_storage(self, storage: RaftStorage) -> None:
         """Estimate the size samples of the log that was on disk at start-up."""
         start, end, behind_bytes = storage.first_index() - 1, storage.last_index(), 0
-        self._marks.append((end, 0))
+        self._size_samples.append((end, 0))
         while end > start:
-            end = min(storage.tail_start(end, end, self._limits.step_bytes), end - 1)
-            behind_bytes += self._limits.step_bytes
-            self._marks.appendleft((end, -behind_bytes))
+            end = min(storage.retained_tail_start(end, end, self._limits.trim_step_bytes), end - 1)
+            behind_bytes += self._limits.trim_step_bytes
+            self._size_samples.appendleft((end, -behind_bytes))
 
     @property
-    def is_informed(self) -> bool:
+    def has_match_indexes(self) -> bool:
         """Whether a leader has sent the servers' match indexes since this witness started."""
-        return bool(self._held)
+        return bool(self._match_indexes)
 
-    def held_by_all(self) -> int | None:
+    def min_match_index(self) -> int | None:
         """Return the index up to which every server has the log, or None if not reported."""
-        return min(self._held.values(), default=None)
+        return min(self._match_indexes.values(), default=None)
 
-    def least_known(self) -> int:
+    def min_known_match_index(self) -> int:
         """Return the lowest match index that is known, or 0 if none is known."""
-        return min((index for index in self._held.values() if index), default=0)
+        return min((index for index in self._match_indexes.values() if index), default=0)
 
-    def covers(self, start: int) -> bool | None:
+    def covers_servers(self, start: int) -> bool | None:
         """Return whether the log after ``start`` has all that any server lacks; None if unknown."""
-        if 0 < self.least_known() < start:
+        if 0 < self.min_known_match_index() < start:
             return False
-        return True if self.is_informed and (self.held_by_all() or not start) else None
+        return True if self.has_match_indexes and (self.min_match_index() or not start) else None
 
-    def cut_at(self, last: int) -> int:
+    def trim_index(self, last: int) -> int:
         """Return the index up to which to trim: entries that all servers have, or beyond the
         limits.
         """
-        limits, too_old = self._limits, last - self._limits.entries
-        while self._marks and self._marks[-1][1] - self._marks[0][1] >= limits.log_bytes:
-            too_old = max(too_old, self._marks.popleft()[0])
-        return max(self.held_by_all() or 0, too_old)
+        limits, too_old = self._limits, last - self._limits.max_entries
+        while (
+            self._size_samples
+            and self._size_samples[-1][1] - self._size_samples[0][1] >= limits.max_bytes
+        ):
+            too_old = max(too_old, self._size_samples.popleft()[0])
+        return max(self.min_match_index() or 0, too_old)
 
 
-class WitnessCalls:
+class WitnessCallRouter:
     """The ``CallRouter`` of a witness. It refuses calls that need databases with NotLeader."""
 
-    def __init__(self, raw: RawNode, transport: PeerTransport) -> None:
-        self._raw = raw
+    def __init__(self, raft: RawNode, transport: PeerTransport) -> None:
+        self._raft = raft
         self._transport = transport
         self._handlers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
 
@@ -188,43 +201,43 @@ class WitnessCalls:
         """Register ``handler`` for the peer call named ``method``."""
         self._handlers[method] = handler
 
-    def serve(self, method: str, payload: bytes) -> CallAnswer:
+    def serve(self, method: str, payload: bytes) -> PeerCallResult:
         """Serve a call from another member. Raises NotLeader if the call is not registered."""
         handler = self._handlers.get(method)
         if handler is None:
             raise NotLeader
-        return _answered(handler(payload))
+        return _as_coroutine(handler(payload))
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Send a call to the leader once. Raises NoLeader unless another member leads."""
-        leader_id = self._raw.leader_id
-        if leader_id in (0, self._raw.id):
+        leader_id = self._raft.leader_id
+        if leader_id in (0, self._raft.id):
             raise NoLeader
         return await self._transport.call(leader_id, method, payload, timeout_s)
 
 
-async def _answered(answer: Awaitable[bytes]) -> bytes:
-    return await answer
+async def _as_coroutine(response: Awaitable[bytes]) -> bytes:
+    return await response
 
 
-async def open_log(
-    datadir: DataDir, outside: Outside, limits: StorageLimits, log_worker: Worker
-) -> tuple[Manifest, RaftStorage]:
+async def open_witness_log(
+    datadir: DataDir, seams: WitnessSeams, limits: LogStorageLimits, log_worker: Worker
+) -> tuple[LogManifest, RaftStorage]:
     """Open a witness's manifest and log.
 
     Raises StartRefused, CorruptFile, NewerFormat or DiskFailed.
     """
-    manifest = manifests.load(outside.disk, datadir.path)
+    manifest = manifests.load(seams.disk, datadir.path)
     if manifest is None:
         raise StartRefused(
             reason=f"{datadir.path} has an identity but no manifest: it is damaged; remove this "
             "witness from the cluster, empty the directory and join again"
         )
-    found = manifest
+    loaded = manifest
     limits = replace(limits, reserve_bytes=min(limits.reserve_bytes, _RESERVE_BYTES_MAX))
 
     def read() -> RaftStorage:
-        return RaftStorage.open(outside.disk, datadir.raft_path, found, limits, create=False)
+        return RaftStorage.open(seams.disk, datadir.raft_path, loaded, limits, create=False)
 
     return manifest, await log_worker.run(read)
 
@@ -239,10 +252,10 @@ class Witness:
     def __init__(
         self,
         datadir: DataDir,
-        outside: Outside,
+        seams: WitnessSeams,
         settings: WitnessSettings,
         log_worker: Worker,
-        manifest: Manifest,
+        manifest: LogManifest,
         storage: RaftStorage,
     ) -> None:
         assert datadir.identity is not None
@@ -250,53 +263,55 @@ class Witness:
         self._settings, self.storage = settings, storage
         self._start = manifest.index  # the log is trimmed up to this index
         catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
-        self.history = CatalogHistory(Version(manifest.index, manifest.conf_state, catalog))
-        self.tail = Tail(settings.tail)
-        self.tail.found(storage)
+        self.history = CatalogHistory(CatalogVersion(manifest.index, manifest.conf_state, catalog))
+        self.retention = WitnessRetention(settings.log_limits)
+        self.retention.load_from_storage(storage)
         self.applied = AppliedIndex(manifest.index)
-        self.executed: deque[tuple[int, int, HostedDatabase]] = deque()  # always empty
-        self.busy = False  # whether a received snapshot is being installed
+        self.own_proposals: deque[tuple[int, int, HostedDatabase]] = deque()  # always empty
+        self.is_installing = False  # whether a received snapshot is being installed
         self.ready = asyncio.Event()  # set once there is a leader and this member is a voter
         self.removed = asyncio.Event()  # set when this member is removed from the cluster
         self._queue: asyncio.Queue[Message] = asyncio.Queue()
-        self._cutting = asyncio.Lock()  # serializes trimming and snapshot installation
-        self._leader_told = 0
+        self._trim_lock = asyncio.Lock()  # serializes trimming and snapshot installation
+        self._logged_leader_id = 0
         self._covers: bool | None = None
-        self._said_covers: bool | None = None  # the value last sent to the leader
-        self._told_covers: bool | None = True  # the value last logged
+        self._reported_covers: bool | None = None  # the value last sent to the leader
+        self._logged_covers: bool | None = True  # the value last logged
         self._connected: frozenset[int] = frozenset()
-        self._looks_due = 0
+        self._polls_left = 0
         self._env = ReplicaEnv(
             member_id=self.member_id,
             directory=datadir.path,
             limits=settings.limits,
-            clock=outside.clock,
-            random=outside.random,
-            disk=outside.disk,
-            file_disk=outside.disk,
-            workers=outside.workers,
-            files=FileWorker(outside.workers.serial("files"), datadir.path),
+            clock=seams.clock,
+            random=seams.random,
+            disk=seams.disk,
+            file_disk=seams.disk,
+            workers=seams.workers,
+            file_worker=FileWorker(seams.workers.create_worker("files"), datadir.path),
             log_worker=log_worker,
-            report=settings.report,
-            warn=settings.warn,
+            log_info=settings.report,
+            log_warning=settings.warn,
             applied=self.applied,
             history=self.history,
         )
-        self._connect(outside.network)
+        self._connect(seams.network)
 
     def _connect(self, network: Network) -> None:
         env, settings = self._env, self._settings
-        self.raw = raw = RawNode(
-            core_config(env, LogView(self.storage, _no_snapshot), stands_in=True)
+        self.raft = raft = RawNode(
+            raft_config(env, ReplicaLogReader(self.storage, _no_snapshot), is_witness=True)
         )
-        self.driver = Driver(env, raw, self.storage)
+        self.driver = RaftDriver(env, raft, self.storage)
         interval_s = env.limits.tick_interval_s
-        self._ticks = Ticks(self.driver, env.clock, interval_s, env.tasks, self._each_tick)
-        self._next_segment = NextSegment(env, self.storage)
-        self._absences = Absences(env)
-        self._port = PeerPort(env, raw, self.driver, self._absences, settings.found_at)
+        self._ticker = RaftTicker(self.driver, env.clock, interval_s, env.tasks, self._on_tick)
+        self._log_preallocator = LogPreallocator(env, self.storage)
+        self._unreachable_peers = UnreachablePeers(env)
+        self._peer_events = PeerEventHandler(
+            env, raft, self.driver, self._unreachable_peers, settings.extra_peer_urls
+        )
         identity = PeerIdentity(
-            self.cluster_id, self.member_id, settings.product, settings.peer_urls
+            self.cluster_id, self.member_id, settings.product_version, settings.peer_urls
         )
         self.transport = PeerTransport(
             network,
@@ -305,18 +320,22 @@ class Witness:
             env.clock,
             env.random,
             TransportLimits(),
-            self._port,
+            self._peer_events,
             listen_addresses=settings.listen_addresses,
         )
-        self._distances = Distances(env, raw, self.transport)
-        self.calls = WitnessCalls(raw, self.transport)
-        self.calls.register(REPORT_CALL, self._serve_space)
-        self.neighbours = Neighbours(env, raw, self.transport, self._absences, identity.versions)
-        self.addresses = OwnAddresses(env, settings.peer_urls, self.neighbours, self.calls)
-        self._whereabouts = Whereabouts(self.transport, self.calls)
+        self._peer_latency = PeerLatencyMonitor(env, raft, self.transport)
+        self.calls = WitnessCallRouter(raft, self.transport)
+        self.calls.register(SPACE_REPORT_CALL, self._serve_space)
+        self.peer_view = PeerView(
+            env, raft, self.transport, self._unreachable_peers, identity.versions
+        )
+        self.peer_url_publisher = PeerUrlPublisher(
+            env, settings.peer_urls, self.peer_view, self.calls
+        )
+        self._address_lookup = AddressLookup(self.transport, self.calls)
         self.driver.connect(self.transport, self, self, self, self, self)
-        self._port.connect(self.transport, self.calls, self, self.removed.set)
-        self._port.members_changed()
+        self._peer_events.connect(self.transport, self.calls, self, self.removed.set)
+        self._peer_events.members_changed()
 
     # --- lifecycle --------------------------------------------------------------------------------
     async def run(self, listening: Callable[[], None] | None = None) -> None:
@@ -326,47 +345,47 @@ class Witness:
         """
         try:
             async with asyncio.TaskGroup() as tasks:
-                self._env.tasks.bind(tasks)
+                self._env.tasks.bind_task_group(tasks)
                 for work in (
                     self._apply_all(),
                     self.transport.run(listening),
-                    self._whereabouts.run(),
-                    self._ticks.run(),
-                    self._look_after_log(),
-                    self._env.tasks.failure(),
+                    self._address_lookup.run(),
+                    self._ticker.run(),
+                    self._maintain_log(),
+                    self._env.tasks.wait_for_failure(),
                 ):
                     tasks.create_task(work)
-                self.driver.kick()
+                self.driver.schedule_outputs()
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None  # pragma: no cover - disk error
         finally:
-            self._env.tasks.release()
+            self._env.tasks.unbind_task_group()
             self.driver.stop()
 
     async def close(self) -> None:
         """Close the log and the threads. Call this after ``run`` has ended."""
         await self._env.log_worker.run(self.storage.close)
         self._env.log_worker.close()
-        self._env.files.close()
+        self._env.file_worker.close()
 
-    def _each_tick(self, _late: bool) -> None:
-        self._absences.check()
-        self._distances.check()
-        self._next_segment.check()
+    def _on_tick(self, _late: bool) -> None:
+        self._unreachable_peers.warn_if_overdue()
+        self._peer_latency.adapt_if_due()
+        self._log_preallocator.allocate_if_needed()
 
     # --- status -----------------------------------------------------------------------------------
     @property
     def is_voter(self) -> bool:
         """Whether this witness is a voter in its current configuration."""
-        return self.raw.is_promotable()
+        return self.raft.is_promotable()
 
     @property
     def is_leader(self) -> bool:
         """Whether this witness is the leader, which it is only until a server has caught up."""
-        return self.raw.role is Role.LEADER  # pragma: no cover - tested on real servers
+        return self.raft.role is Role.LEADER  # pragma: no cover - tested on real servers
 
     @property
-    def covers_all(self) -> bool | None:
+    def covers_servers(self) -> bool | None:
         """Whether this witness retains every entry that any server lacks; None if unknown.
 
         While it does not, the cluster cannot survive the loss of the server that has those entries.
@@ -378,7 +397,7 @@ class Witness:
         """The index up to which the log has been trimmed."""
         return self._start
 
-    def disk_space(self) -> SpaceReport:
+    def space_report(self) -> SpaceReport:
         """Measure and return this witness's free disk space. Raises DiskFailed."""
         owed_bytes = self.storage.unallocated_bytes
         return SpaceReport.measure(
@@ -386,23 +405,23 @@ class Witness:
         )
 
     async def _serve_space(self, _payload: bytes) -> bytes:
-        return self.disk_space().encode()
+        return self.space_report().encode()
 
     # --- the driver's ports -----------------------------------------------------------------------
-    def check(self) -> None:
+    def check_role(self) -> None:
         """Set ``ready`` once there is a leader, and log each change of leader."""
-        leader_id = self.raw.leader_id
+        leader_id = self.raft.leader_id
         if leader_id and self.is_voter:
             self.ready.set()
-        if leader_id == self._leader_told:
+        if leader_id == self._logged_leader_id:
             return
-        self._leader_told = leader_id
+        self._logged_leader_id = leader_id
         leader = f"{leader_id:x}" if leader_id else "none"
-        self._env.report("raft", {"term": self.raw.term, "leader": leader})
+        self._env.log_info("raft", {"term": self.raft.term, "leader": leader})
         if leader_id == self.member_id:
-            self._env.report("a server gets from here what it lacks, then it leads", {})
+            self._env.log_info("a server gets from here what it lacks, then it leads", {})
 
-    def confirmed(self, context: bytes, index: int) -> None:
+    def on_read_confirmed(self, context: bytes, index: int) -> None:
         """Do nothing: a witness serves no reads."""
 
     def send(self, message: Message) -> None:
@@ -413,7 +432,7 @@ class Witness:
         """Return whether a snapshot is meant for a witness: it has a catalog instead of files."""
         return message.snapshot is not None and bool(message.snapshot.data)
 
-    def committed(self, term: int, index: int) -> bool:
+    def apply_own_proposals(self, term: int, index: int) -> bool:
         """Return False: a witness executes no batches of its own."""
         del term, index
         return False
@@ -435,118 +454,122 @@ class Witness:
                         self._change_members(entry)
                     self.applied.advance(entry.index)
             for response in message.responses:
-                self.raw.step(response)
-            self.driver.kick()
+                self.raft.step(response)
+            self.driver.schedule_outputs()
 
     def _change_members(self, entry: Entry) -> None:
         """Apply a committed membership change, as ``StateChanges.apply_conf_change`` does."""
         change = decode_conf_change(entry)
-        conf_state = self.raw.apply_conf_change(change, index=entry.index)
+        conf_state = self.raft.apply_conf_change(change, index=entry.index)
         catalog = self.history.latest.catalog
         if isinstance(change, ConfChange):  # pragma: no branch - joint consensus
-            catalog = apply_change(catalog, change, decode_context(change.context))
+            catalog = apply_member_change(catalog, change, decode_change_context(change.context))
         learners = {*conf_state.learners, *conf_state.learners_next}
         members = tuple(replace(one, is_learner=one.id in learners) for one in catalog.members)
         catalog = replace(catalog, members=members)
         self.history.push(entry.index, conf_state=conf_state, catalog=catalog)
-        self._port.members_changed()
-        if self.member_id in catalog.removed:
+        self._peer_events.members_changed()
+        if self.member_id in catalog.removed_member_ids:
             self.removed.set()
 
     async def install(self, message: Message) -> None:
         """Restart the log at a received snapshot. The result is durable on return."""
         snapshot = message.snapshot
         assert snapshot is not None
-        async with self._cutting, self.applied.lock:
+        async with self._trim_lock, self.applied.lock:
             catalog = catalogs.decode(snapshot.data)
-            manifest = Manifest(
+            manifest = LogManifest(
                 1, snapshot.index, snapshot.term, snapshot.conf_state, snapshot.data
             )
-            await when_space_allows(partial(self._store, manifest))
+            await retry_while_disk_full(partial(self._store, manifest))
             install = partial(self.storage.install, manifest)
-            installed = await when_space_allows(lambda: self._env.log_worker.run(install))
-            self._env.files.run(self.storage.publish_install(installed))
-            self.history.reset(Version(snapshot.index, snapshot.conf_state, catalog))
+            installed = await retry_while_disk_full(lambda: self._env.log_worker.run(install))
+            self._env.file_worker.run(self.storage.publish_install(installed))
+            self.history.reset(CatalogVersion(snapshot.index, snapshot.conf_state, catalog))
             self._start = snapshot.index
             self.applied.advance(max(snapshot.index, self.applied.index))
-            self._port.members_changed()
-        self.busy = False
+            self._peer_events.members_changed()
+        self.is_installing = False
 
-    async def _store(self, manifest: Manifest) -> None:
+    async def _store(self, manifest: LogManifest) -> None:
         disk, folder = self.storage.reserve.disk, self._env.directory
-        await self._env.files.run(lambda: manifests.store(disk, folder, manifest))
+        await self._env.file_worker.run(lambda: manifests.store(disk, folder, manifest))
 
     # --- trimming the log -------------------------------------------------------------------------
-    async def _look_after_log(self) -> None:
+    async def _maintain_log(self) -> None:
         """Periodically fetch the servers' match indexes and trim the log, unless it is idle."""
         while True:
-            await asyncio.sleep(_LOOK_S)
-            grown = self.tail.grown(self.applied.index, self.storage.bytes_written)
-            is_short = self._next_segment.lacks_space or self.driver.is_log_full
-            is_due = grown or is_short or not (self._covers and self._said_covers)
-            if self._has_news() or is_due:
-                await self._ask_who_has_what()
+            await asyncio.sleep(_POLL_S)
+            grown = self.retention.record_growth(self.applied.index, self.storage.bytes_written)
+            is_short = self._log_preallocator.lacks_space or self.driver.is_log_full
+            is_due = grown or is_short or not (self._covers and self._reported_covers)
+            if self._peers_changed_recently() or is_due:
+                await self._fetch_match_indexes()
             if is_due:
                 with suppress(DiskFull):  # a later attempt trims the log
-                    await self._cut(self.tail.cut_at(self.applied.index))
-            self._tell_cover()
+                    await self._trim(self.retention.trim_index(self.applied.index))
+            self._log_coverage()
 
-    def _has_news(self) -> bool:
+    def _peers_changed_recently(self) -> bool:
         """Return whether a peer connected or disconnected recently.
 
         A server may return with an older copy of its disk, which the leader learns from its first
         responses.
         """
-        connected = self.transport.connected()
+        connected = self.transport.connected_peers()
         if connected != self._connected:
-            self._connected, self._looks_due = connected, _LOOKS_AFTER_A_RETURN
-        self._looks_due = max(self._looks_due - 1, 0)
-        return self._looks_due > 0
+            self._connected, self._polls_left = connected, _POLLS_AFTER_PEER_CHANGE
+        self._polls_left = max(self._polls_left - 1, 0)
+        return self._polls_left > 0
 
-    async def _ask_who_has_what(self) -> None:
+    async def _fetch_match_indexes(self) -> None:
         with suppress(DqliteError):  # without a response, only the size limits apply
-            covers = self._covers if self.tail.is_informed else True  # no problem to report yet
-            said = UNKNOWN if covers is None else b"" if covers else LACKS
-            answer = await self.calls.call_leader(HELD_CALL, said, _LOOK_S)
-            self._said_covers = covers
-            self.tail.heard(dict(msgpack.unpackb(answer)))
+            covers = (
+                self._covers if self.retention.has_match_indexes else True
+            )  # no problem to report yet
+            coverage = (
+                COVERAGE_UNKNOWN if covers is None else b"" if covers else COVERAGE_INCOMPLETE
+            )
+            response = await self.calls.call_leader(MATCH_INDEXES_CALL, coverage, _POLL_S)
+            self._reported_covers = covers
+            self.retention.update_match_indexes(dict(msgpack.unpackb(response)))
 
-    async def _cut(self, index: int) -> None:
+    async def _trim(self, index: int) -> None:
         """Trim the applied entries up to ``index`` (invariant "manifest before trim")."""
-        async with self._cutting:
-            index = min(index, self.raw.applied)
+        async with self._trim_lock:
+            index = min(index, self.raft.applied)
             if index <= self._start:
                 return
-            version = self.history.at(index)
+            version = self.history.version_at(index)
             payload = catalogs.encode(version.catalog)
             term = self.storage.term(index)
-            manifest = Manifest(1, index, term, version.conf_state, payload)
+            manifest = LogManifest(1, index, term, version.conf_state, payload)
             await self._store(manifest)
             compaction = await self._env.log_worker.run(lambda: self.storage.compact(manifest))
-            self._env.files.run(self.storage.publish_compact(compaction))
+            self._env.file_worker.run(self.storage.publish_compact(compaction))
             self._start = index
             self.history.trim(index)
 
-    def _tell_cover(self) -> None:
+    def _log_coverage(self) -> None:
         """Log a warning when this witness may no longer cover a server, and log the recovery."""
-        self._covers = covers = self.tail.covers(self._start)
-        if not self.tail.is_informed or covers is self._told_covers:
+        self._covers = covers = self.retention.covers_servers(self._start)
+        if not self.retention.has_match_indexes or covers is self._logged_covers:
             return
-        self._told_covers = covers
+        self._logged_covers = covers
         if covers:
-            self._env.report("every server has, or can get from here, what it lacks", {})
+            self._env.log_info("every server has, or can get from here, what it lacks", {})
             return
         remedy = "do not stop the server that leads before the other one has caught up"
         if covers is None:
             event = "a server has not told what it has: it may lack more than this witness keeps"
-            self._env.warn(event, {"remedy": f"see that both servers run, and {remedy}"})
+            self._env.log_warning(event, {"remedy": f"see that both servers run, and {remedy}"})
             return
         fields = {
-            "lacks_from": self.tail.least_known() + 1,
+            "lacks_from": self.retention.min_known_match_index() + 1,
             "kept_from": self._start + 1,
             "remedy": remedy,
         }
-        self._env.warn("a server lacks more than this witness keeps", fields)
+        self._env.log_warning("a server lacks more than this witness keeps", fields)
 
 
 def _no_snapshot(_to: int) -> Snapshot:

@@ -22,32 +22,32 @@ from dqlite_py.errors import (
     TooManyRequests,
     TransactionEnded,
 )
-from dqlite_py.loop.answers import Answer
-from dqlite_py.replica.contract import Session
-from dqlite_py.replica.hosted import HostedDatabase, Request
+from dqlite_py.loop.answers import Promise
+from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.hosted import HostedDatabase, WriteRequest
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.owned_tasks import OwnedTasks
 from dqlite_py.replica.read_index import ReadBarrier
 from dqlite_py.replica.write_budget import WriteBudget
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import BatchOutcome
-from dqlite_py.sqlite.replacement import Replacement
+from dqlite_py.sqlite.replacement import ReplacementSource
 
 
-def give(answer: Answer[Any], value: Any) -> None:
+def resolve_promise(promise: Promise[Any], value: Any) -> None:
     """Resolve a promise with ``value``, or fail it if that is a DqliteError, unless it is done."""
-    if answer.done():
+    if promise.done():
         return
     if isinstance(value, DqliteError):
-        answer.set_exception(value)
+        promise.set_exception(value)
     else:
-        answer.set_result(value)
+        promise.set_result(value)
 
 
-def fail(answer: Answer[Any], error: Exception) -> None:
+def fail_promise(promise: Promise[Any], error: Exception) -> None:
     """Fail a promise with ``error``, unless it is already done."""
-    if not answer.done():
-        answer.set_exception(error)
+    if not promise.done():
+        promise.set_exception(error)
 
 
 class WriteQueue:
@@ -57,26 +57,26 @@ class WriteQueue:
         self._limits = limits
         self._clock = clock
         self._timeout_s = limits.request_timeout_s
-        self.waiting: deque[Request] = deque()
+        self.waiting: deque[WriteRequest] = deque()
         self.size_bytes = 0
 
-    def add(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Answer[Any]:
+    def add(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
         """Append a command and return the promise for its result. Raises TooManyRequests.
 
         ``deadline_s`` defaults to the request timeout from now.
         """
         limits = self._limits
         if (
-            len(self.waiting) >= limits.queue_commands_max
-            or self.size_bytes + size_bytes > limits.queue_bytes_max
+            len(self.waiting) >= limits.max_queue_commands
+            or self.size_bytes + size_bytes > limits.max_queue_bytes
         ):
             raise TooManyRequests
-        answer: Answer[Any] = Answer()
+        promise: Promise[Any] = Promise()
         if deadline_s is None:
             deadline_s = self._clock.now_s() + self._timeout_s
-        self.waiting.append(Request(command, size_bytes, answer, deadline_s))
+        self.waiting.append(WriteRequest(command, size_bytes, promise, deadline_s))
         self.size_bytes += size_bytes
-        return answer
+        return promise
 
     def expire(self) -> None:
         """Fail the commands whose deadline has passed with RequestTimeout. They never ran."""
@@ -84,43 +84,43 @@ class WriteQueue:
         while self.waiting and self.waiting[0].deadline_s < now_s:
             request = self.waiting.popleft()
             self.size_bytes -= request.size_bytes
-            fail(request.answer, RequestTimeout())
+            fail_promise(request.promise, RequestTimeout())
 
-    def take(self, most: int) -> list[Request]:
+    def take_batch(self, max_commands: int) -> list[WriteRequest]:
         """Remove and return the next batch, limited by ``max_commands`` and by the batch size."""
-        taken: list[Request] = []
+        taken: list[WriteRequest] = []
         size_bytes = 0
         waiting = self.waiting
-        while waiting and len(taken) < most:
-            if taken and size_bytes + waiting[0].size_bytes > self._limits.batch_bytes_max:
+        while waiting and len(taken) < max_commands:
+            if taken and size_bytes + waiting[0].size_bytes > self._limits.max_batch_bytes:
                 break
             request = waiting.popleft()
             self.size_bytes -= request.size_bytes
-            if request.answer.done():  # the caller was cancelled before the command ran
+            if request.promise.done():  # the caller was cancelled before the command ran
                 continue
             size_bytes += request.size_bytes
             taken.append(request)
         return taken
 
-    def give_back(self, taken: list[Request]) -> None:
+    def requeue(self, taken: list[WriteRequest]) -> None:
         """Put requests back at the front of the queue, in their original order."""
         for request in reversed(taken):
             self.waiting.appendleft(request)
             self.size_bytes += request.size_bytes
 
-    def fail(self, error: type[Exception]) -> None:
+    def fail_all(self, error: type[Exception]) -> None:
         """Fail all queued commands with a new instance of ``error``."""
         for request in self.waiting:
-            fail(request.answer, error())
+            fail_promise(request.promise, error())
         self.waiting.clear()
         self.size_bytes = 0
 
 
-_GATHER_FROM = 8  # with fewer, delaying a batch does not pay off
-_ENOUGH = 0.9  # of the expected commands; a few are always late
+_MIN_EXPECTED_COMMANDS = 8  # with fewer, delaying a batch does not pay off
+_ENOUGH_FRACTION = 0.9  # of the expected commands; a few are always late
 
 
-class Gathering:
+class BatchDelay:
     """Decides whether queued commands should wait for more, so that they share one log entry.
 
     Every entry costs the whole cluster messages and disk writes, regardless of its size. While a
@@ -135,16 +135,16 @@ class Gathering:
     def __init__(self, limits: ReplicaLimits, pump: Callable[[], None]) -> None:
         """``pump`` is called when the delay has elapsed."""
         self._limits = limits
-        self._pump = pump
-        self.expected = 0  # 1 means that commands arrive one at a time
+        self._on_elapsed = pump
+        self.expected_commands = 0  # 1 means that commands arrive one at a time
         self._timer: asyncio.TimerHandle | None = None
-        self._over = False
+        self._has_elapsed = False
 
-    def committed(self, answered: int, queued: int) -> None:
+    def record_commit(self, resolved: int, queued: int) -> None:
         """Update the expected number of commands after a batch has committed."""
-        self.expected = answered + queued
+        self.expected_commands = resolved + queued
 
-    def waits(self, commands: int, size_bytes: int = 0, *, on_top: bool) -> bool:
+    def should_wait(self, commands: int, size_bytes: int = 0, *, on_top: bool) -> bool:
         """Return whether the queued commands should wait for more before they are executed.
 
         ``on_top`` means that an earlier batch is still uncommitted. ``size_bytes`` matters because
@@ -152,19 +152,21 @@ class Gathering:
         delay for the next batch.
         """
         if on_top:
-            least, most = self._limits.overlap_bytes
-            is_large = least <= size_bytes <= most
-            waits = commands < self._limits.overlap_commands_min and not is_large
-        elif self._over or self.expected < _GATHER_FROM:
+            min_bytes, max_bytes = self._limits.pipelined_batch_bytes_range
+            is_large = min_bytes <= size_bytes <= max_bytes
+            waits = commands < self._limits.min_pipelined_batch_commands and not is_large
+        elif self._has_elapsed or self.expected_commands < _MIN_EXPECTED_COMMANDS:
             waits = False
         else:
-            enough = min(self.expected * _ENOUGH, self._limits.overlap_commands_min)
+            enough = min(
+                self.expected_commands * _ENOUGH_FRACTION, self._limits.min_pipelined_batch_commands
+            )
             waits = commands < enough
             if waits and self._timer is None:
                 loop = asyncio.get_running_loop()
-                self._timer = loop.call_later(self._limits.gather_s, self._end)
+                self._timer = loop.call_later(self._limits.batch_delay_s, self._end)
         if not waits:
-            self._over = False
+            self._has_elapsed = False
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
@@ -172,11 +174,11 @@ class Gathering:
 
     def _end(self) -> None:
         self._timer = None
-        self._over = True
-        self._pump()
+        self._has_elapsed = True
+        self._on_elapsed()
 
 
-class Turns:
+class WriterScheduler:
     """Alternates a database's write lock between batches and interactive transactions.
 
     Event loop only.
@@ -192,126 +194,132 @@ class Turns:
         transaction_bytes: Callable[[], int],
     ) -> None:
         """``pump`` is called whenever the pipeline may be able to start new work."""
-        self._transaction_bytes = transaction_bytes
+        self._max_transaction_bytes = transaction_bytes
         self._hosted = hosted
         self._limits = limits
         self._barrier = barrier
         self.tasks = tasks
-        self._pump = pump
-        self.waiting: deque[tuple[Transaction, asyncio.Future[None]]] = deque()
-        self.after_batch = True  # a batch has run since the last transaction
-        self.current: Transaction | None = None
-        self._last: Last | None = None
+        self._run_next_batch = pump
+        self.waiting_transactions: deque[tuple[InteractiveTransaction, asyncio.Future[None]]] = (
+            deque()
+        )
+        self.batch_ran_last = True  # a batch has run since the last transaction
+        self.current_transaction: InteractiveTransaction | None = None
+        self._pending_commit: PendingCommit | None = None
 
     # --- called for clients -----------------------------------------------------------------------
-    async def hold(self, limit_s: float) -> Transaction:
+    async def begin_transaction(self, limit_s: float) -> InteractiveTransaction:
         """Wait for the write lock, and begin an interactive transaction.
 
         Once its client has been idle for ``limit_s`` in total, a waiting writer ends the
         transaction. Raises NotLeader, LeaderChanged or RequestTimeout.
         """
-        hold = Transaction(self, self._hosted, limit_s)
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.waiting.append((hold, turn))
-        self._pump()
+        transaction = InteractiveTransaction(self, self._hosted, limit_s)
+        lock_granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.waiting_transactions.append((transaction, lock_granted))
+        self._run_next_batch()
         try:
             async with asyncio.timeout(self._limits.request_timeout_s):
-                await turn
+                await lock_granted
             await self._barrier.wait()
-            await hold.begin(self._transaction_bytes())
+            await transaction.begin(self._max_transaction_bytes())
         except BaseException as error:
             # The lock may have been granted just before the error.
-            if hold is self.current:  # pragma: no cover - cancellation race
-                hold.abandon()
+            if transaction is self.current_transaction:  # pragma: no cover - cancellation race
+                transaction.roll_back()
             if isinstance(error, TimeoutError):  # pragma: no cover - timeout
                 raise RequestTimeout from None
             raise
-        return hold
+        return transaction
 
     @property
     def max_replacement_bytes(self) -> float:
         """The largest file that may replace the database: any size if it can be sent in parts."""
-        max_bytes = self._transaction_bytes()
-        return math.inf if max_bytes > self._limits.entry_frames_bytes_max else max_bytes
+        max_bytes = self._max_transaction_bytes()
+        return math.inf if max_bytes > self._limits.max_entry_frames_bytes else max_bytes
 
-    def finish(self, last: Callable[[], BatchOutcome]) -> Answer[Any]:
+    def commit_current(self, last: Callable[[], BatchOutcome]) -> Promise[Any]:
         """Queue the commit of the current transaction. The pipeline runs ``last`` on the writer."""
-        assert self.current is not None
-        self.current.end()
-        answer: Answer[Any] = Answer()
-        self._last = Request(None, 0, answer, 0.0), last
-        self._pump()
-        return answer
+        assert self.current_transaction is not None
+        self.current_transaction.mark_ended()
+        promise: Promise[Any] = Promise()
+        self._pending_commit = WriteRequest(None, 0, promise, 0.0), last
+        self._run_next_batch()
+        return promise
 
-    def abandon(self) -> None:
+    def roll_back_current(self) -> None:
         """Roll back the current transaction, then release the write lock."""
-        hold = self.current
-        assert hold is not None
-        hold.end()
-        future = self._hosted.writer.run(self._hosted.db.abandon)
+        transaction = self.current_transaction
+        assert transaction is not None
+        transaction.mark_ended()
+        future = self._hosted.writer.run(self._hosted.db.abort_transaction)
 
         def done(ended: asyncio.Future[None]) -> None:
             error = None if ended.cancelled() else ended.exception()
             if error is not None:  # pragma: no cover - SQLite error
                 self.tasks.fail(error)
-            elif hold is self.current:  # pragma: no branch - concurrent rollback
+            elif transaction is self.current_transaction:  # pragma: no branch - concurrent rollback
                 # Otherwise the pipeline was stopped meanwhile.
-                self.current = None
-                self._pump()
+                self.current_transaction = None
+                self._run_next_batch()
 
         future.add_done_callback(done)
 
     # --- called by the pipeline -------------------------------------------------------------------
     @property
-    def wanted(self) -> bool:
+    def has_waiting_transaction(self) -> bool:
         """Whether an interactive transaction is waiting for the write lock."""
-        while self.waiting and self.waiting[0][1].done():
-            self.waiting.popleft()  # its client was cancelled or timed out
-        return bool(self.waiting)
+        while self.waiting_transactions and self.waiting_transactions[0][1].done():
+            self.waiting_transactions.popleft()  # its client was cancelled or timed out
+        return bool(self.waiting_transactions)
 
-    def is_next(self, queued: int) -> bool:
+    def is_transaction_next(self, queued: int) -> bool:
         """Return whether a waiting transaction goes before the ``queued`` commands."""
-        return self.wanted and (self.after_batch or not queued)
+        return self.has_waiting_transaction and (self.batch_ran_last or not queued)
 
-    def grant(self) -> None:
+    def grant_write_lock(self) -> None:
         """Give the write lock to the next waiting transaction."""
-        hold, turn = self.waiting.popleft()
-        self.current, self.after_batch = hold, False
-        hold.granted(self._pump)
-        turn.set_result(None)
+        transaction, lock_granted = self.waiting_transactions.popleft()
+        self.current_transaction, self.batch_ran_last = transaction, False
+        transaction.start_idle_timer(self._run_next_batch)
+        lock_granted.set_result(None)
 
-    def last(self, queued: int) -> Last | None:
+    def take_pending_commit(self, queued: int) -> PendingCommit | None:
         """Return the current transaction's pending commit, or None if it has not requested one.
 
         An overdue transaction is rolled back if other writers are waiting.
         """
-        last, self._last = self._last, None
+        last, self._pending_commit = self._pending_commit, None
         if last is not None:
-            self.current = None
-        elif self.current is not None and self.current.overdue and (queued or self.wanted):
-            self.current.abandon()
+            self.current_transaction = None
+        elif (
+            self.current_transaction is not None
+            and self.current_transaction.is_overdue
+            and (queued or self.has_waiting_transaction)
+        ):
+            self.current_transaction.roll_back()
         return last
 
-    def fail(self, error: type[Exception]) -> None:
+    def fail_all(self, error: type[Exception]) -> None:
         """End the current transaction, and fail its commit and all waiters with ``error``.
 
         The caller must roll back the database.
         """
-        current, self.current = self.current, None
+        current, self.current_transaction = self.current_transaction, None
         if current is not None:
-            current.end()
-        last, self._last = self._last, None
+            current.mark_ended()
+        last, self._pending_commit = self._pending_commit, None
         if last is not None:
-            fail(last[0].answer, error())
-        while self.wanted:
-            self.waiting.popleft()[1].set_exception(error())
+            fail_promise(last[0].promise, error())
+        while self.has_waiting_transaction:
+            self.waiting_transactions.popleft()[1].set_exception(error())
 
 
 T = TypeVar("T")
-Last = tuple[Request, Callable[[], BatchOutcome]]
+PendingCommit = tuple[WriteRequest, Callable[[], BatchOutcome]]
 
 
-class Transaction:
+class InteractiveTransaction:
     """A transaction that spans several requests of one client. Event loop only.
 
     It holds the database's write lock. It begins when there is no speculation and a read barrier
@@ -320,91 +328,91 @@ class Transaction:
     writer is waiting.
     """
 
-    def __init__(self, turns: Turns, hosted: HostedDatabase, limit_s: float) -> None:
-        self._turns = turns
+    def __init__(self, scheduler: WriterScheduler, hosted: HostedDatabase, limit_s: float) -> None:
+        self._scheduler = scheduler
         self._hosted = hosted
         self._left_s = limit_s
         self._ends_s = 0.0  # while the client is idle: when its time runs out
         self._timer: asyncio.TimerHandle | None = None
-        self._late: Callable[[], object] = bool
-        self.overdue = False
-        self.over = False
+        self._on_overdue: Callable[[], object] = bool
+        self.is_overdue = False
+        self.has_ended = False
         self.database = hosted.status()
         self.machine = hosted.machine
         self.max_replacement_bytes = 0.0  # set by ``begin``
 
-    def granted(self, late: Callable[[], None]) -> None:
+    def start_idle_timer(self, on_overdue: Callable[[], None]) -> None:
         """Start counting the client's idle time. ``on_overdue`` is called when it is used up."""
-        self._late = late
-        self._think()
+        self._on_overdue = on_overdue
+        self._resume_idle_timer()
 
-    def _think(self) -> None:
+    def _resume_idle_timer(self) -> None:
         """Count the client's idle time until its next statement."""
 
         def overdue() -> None:
-            self.overdue = True
-            self._late()
+            self.is_overdue = True
+            self._on_overdue()
 
-        if not self.over:
+        if not self.has_ended:
             loop = asyncio.get_running_loop()
             self._ends_s = loop.time() + self._left_s
             self._timer = loop.call_later(self._left_s, overdue)
 
-    def _stop_thinking(self) -> None:
+    def _pause_idle_timer(self) -> None:
         timer, self._timer = self._timer, None
         if timer is not None:
             timer.cancel()
             # Do not use ``timer.when()``: uvloop does not provide it for a delay of zero.
             self._left_s = max(0.0, self._ends_s - asyncio.get_running_loop().time())
 
-    def end(self) -> None:
+    def mark_ended(self) -> None:
         """Mark the transaction as ended, so that it accepts no further statements."""
-        self.over = True
-        self._stop_thinking()
+        self.has_ended = True
+        self._pause_idle_timer()
 
-    async def begin(self, most_bytes: int) -> None:
+    async def begin(self, max_bytes: int) -> None:
         """Begin the SQLite transaction, which may change up to ``max_bytes`` of pages."""
-        if self.over:
+        if self.has_ended:
             raise TransactionEnded
         self.database = self._hosted.status()
-        self.max_replacement_bytes = self._turns.max_replacement_bytes
-        await self._hosted.writer.run(partial(self._hosted.db.begin, most_bytes))
+        self.max_replacement_bytes = self._scheduler.max_replacement_bytes
+        await self._hosted.writer.run(partial(self._hosted.db.begin, max_bytes))
 
-    async def run(self, job: Callable[[Session], T]) -> T:
+    async def run(self, job: Callable[[SqlConnection], T]) -> T:
         """Run ``job`` inside the transaction on the writer thread, and return its result.
 
         Raises the job's error, TransactionEnded or RequestTooLarge. Cancellation, and a few SQLite
         errors, end the transaction.
         """
-        if self.over:
+        if self.has_ended:
             raise TransactionEnded
         database = self._hosted.db
-        self._stop_thinking()
+        self._pause_idle_timer()
         try:
-            return await self._hosted.writer.run(lambda: database.within(job))
+            return await self._hosted.writer.run(lambda: database.run_in_transaction(job))
         except asyncio.CancelledError:  # pragma: no cover - cancellation race
-            self.abandon()  # the rollback queues behind the job, which may still be running
+            self.roll_back()  # the rollback queues behind the job, which may still be running
             raise
         except CorruptFile as error:  # pragma: no cover - rare corruption
-            self._turns.tasks.fail(error)
+            self._scheduler.tasks.fail(error)
             raise TransactionEnded from error
         except RequestRefused as error:
-            if self.over:  # a plain refusal would suggest that the transaction continues
+            if self.has_ended:  # a plain refusal would suggest that the transaction continues
                 raise TransactionEnded from error
             raise
         finally:
-            if not self.over and not database.holds:
-                self.abandon()
-            self._think()
+            if not self.has_ended and not database.can_continue_transaction:
+                self.roll_back()
+            self._resume_idle_timer()
 
-    def commit(self, last: Callable[[Session], T]) -> Awaitable[T]:
+    def commit(self, last: Callable[[SqlConnection], T]) -> Awaitable[T]:
         """Run ``last`` and commit. The awaitable yields its result once Raft has committed too.
 
         Any error ends the transaction: that of ``last``, TransactionEnded, RequestTooLarge,
         NotLeader (no effect) or OutcomeUnknown.
         """
         database = self._hosted.db
-        return self._finish(lambda: (database.within(last), database.commit()))
+        return self._finish(lambda: (database.run_in_transaction(last), database.commit()))
 
     def reserve_space(self, size_bytes: int) -> None:
         """(writer) Reserve disk space for a replacement of this size; raises RequestRefused."""
@@ -414,7 +422,9 @@ class Transaction:
         ):
             raise refusal
 
-    def replace(self, last: Callable[[Session], tuple[T, Replacement | None]]) -> Awaitable[T]:
+    def commit_replacement(
+        self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]
+    ) -> Awaitable[T]:
         """Like ``commit``, but commit the pages that ``last`` returns instead of what was written.
 
         If ``last`` returns no pages, nothing is committed. ``last`` enforces
@@ -423,16 +433,16 @@ class Transaction:
         database = self._hosted.db
 
         def replace() -> tuple[T, BatchOutcome]:
-            result, replacement = database.within(last)
+            result, replacement = database.run_in_transaction(last)
             if replacement is not None:
-                return result, database.replace(replacement)
-            database.abandon()
+                return result, database.replace_contents(replacement)
+            database.abort_transaction()
             return result, BatchOutcome([], None, database.position())
 
         return self._finish(replace)
 
     def _finish(self, commit: Callable[[], tuple[T, BatchOutcome]]) -> Awaitable[T]:
-        if self.over:
+        if self.has_ended:
             raise TransactionEnded
         database = self._hosted.db
 
@@ -442,13 +452,13 @@ class Transaction:
             except Fatal:
                 raise  # pragma: no cover - disk error
             except DqliteError as error:  # a refusal, which rolls back the whole transaction
-                database.abandon()
+                database.abort_transaction()
                 return BatchOutcome([error], None, database.position())
             return BatchOutcome([result], outcome.batch, outcome.position)
 
-        return self._turns.finish(finish)
+        return self._scheduler.commit_current(finish)
 
-    def abandon(self) -> None:
+    def roll_back(self) -> None:
         """Roll back the transaction, unless it has already ended."""
-        if not self.over:  # pragma: no branch - concurrent rollback
-            self._turns.abandon()
+        if not self.has_ended:  # pragma: no branch - concurrent rollback
+            self._scheduler.roll_back_current()

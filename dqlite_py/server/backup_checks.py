@@ -29,8 +29,12 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
             raise InvalidSetting(setting=f"snapshot-{name}", reason=reason)
     for setting, place in _destinations(config).items():
         with _validating(setting):
-            (storage.require_usable if _makes_backups(config) else storage.require_supported)(place)
-    if snapshots.mirror and storage.is_same_place(*_destinations(config).values()):
+            (
+                storage.require_usable_location
+                if _makes_backups(config)
+                else storage.require_supported_location
+            )(place)
+    if snapshots.mirror and storage.is_same_location(*_destinations(config).values()):
         reason = f"{snapshots.mirror} is already the primary destination: name a different one"
         raise InvalidSetting(setting="snapshot-mirror", reason=reason)
     with _validating("snapshot-recipients"):
@@ -38,7 +42,7 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
     # A member that already has data ignores --restore, so the flag can stay in a unit file.
     if config.join.restore and not DataDir.has_identity(OsDisk(), config.member.data_dir):
         with _validating("restore"):
-            storage.require_usable(config.join.restore)
+            storage.require_usable_location(config.join.restore)
 
 
 def probe_destinations(config: ServerConfig) -> list[str]:
@@ -46,9 +50,9 @@ def probe_destinations(config: ServerConfig) -> list[str]:
     faults = []
     for setting, place in _destinations(config).items() if _makes_backups(config) else ():
         try:
-            storage.check(place)
+            storage.probe_destination(place)
         except FileMissing as error:
-            if setting == "snapshot-mirror" or config.snapshots.folder:
+            if setting == "snapshot-mirror" or config.snapshots.directory:
                 advice = "The server will create it; if it belongs on another disk, mount that"
                 faults.append(f"--{setting}: {error.reason}. {advice}")
         except SnapshotRefused as error:
@@ -58,12 +62,12 @@ def probe_destinations(config: ServerConfig) -> list[str]:
 
 
 def _makes_backups(config: ServerConfig) -> bool:
-    return bool(config.snapshots.schedule or config.snapshots.record_every_s)
+    return bool(config.snapshots.schedule or config.snapshots.archive_interval_s)
 
 
 def _destinations(config: ServerConfig) -> dict[str, str]:
     """Return the destinations by the names of their settings, the primary one first."""
-    places = {"snapshot-dir": config.snapshots.folder or f"{config.member.data_dir}-snapshots"}
+    places = {"snapshot-dir": config.snapshots.directory or f"{config.member.data_dir}-snapshots"}
     if config.snapshots.mirror:
         places["snapshot-mirror"] = config.snapshots.mirror
     return places

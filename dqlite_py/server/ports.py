@@ -9,54 +9,54 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from dqlite_py.api import figures
-from dqlite_py.api.calls import Calls
-from dqlite_py.api.figures import ServerCounts
-from dqlite_py.api.gateway import Gateway
-from dqlite_py.api.pages import Pages
+from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.figures import ServerCounters
+from dqlite_py.api.gateway import JsonGateway
+from dqlite_py.api.pages import HealthPages
 from dqlite_py.api.routes import Route
-from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES, ClientServer, HttpServer
+from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES, ClientPortServer, HttpServer
 from dqlite_py.api.sql_http.paths import is_sql_path
 from dqlite_py.api.web import PathHandler, WebApp
-from dqlite_py.api.web_callers import WebCallers
+from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.auth.service import AuthService
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.http.web import BodyUnusable, WebHandler, WebRequest, WebResponse
+from dqlite_py.http.web import BodyReadError, WebHandler, WebRequest, WebResponse
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.loop.aside import run_in_daemon_thread
-from dqlite_py.metrics.registry import CONTENT_TYPE, Metrics
+from dqlite_py.metrics.registry import CONTENT_TYPE, MetricsRegistry
 from dqlite_py.replica.replica import Replica
-from dqlite_py.server.services import Services
-from dqlite_py.server.tls import Security
-from dqlite_py.status.contract import Parts
+from dqlite_py.server.services import ServerServices
+from dqlite_py.server.tls import ServerTls
+from dqlite_py.status.contract import StatusDependencies
 from dqlite_py.status.site import StatusSite
 
 if TYPE_CHECKING:
-    from dqlite_py.api.rqlite import SqlOverHttp
+    from dqlite_py.api.rqlite import SqlHttpHandler
 
 log = logging.getLogger(__name__)
 
-REPLACED = "{0} can not be loaded: restart this server if its program was upgraded"
+IMPORT_FAILED_MESSAGE = "{0} can not be loaded: restart this server if its program was upgraded"
 
 
-class SqlPages(PathHandler):
+class LazySqlHttpHandler(PathHandler):
     """Loads SQL over HTTP on the first request, because most servers never get one."""
 
     def __init__(
         self,
         routes: Mapping[str, Route],
-        calls: Calls,
-        callers: WebCallers,
-        most_bytes: int,
+        dispatcher: CallDispatcher,
+        authenticator: HttpAuthenticator,
+        max_bytes: int,
         scratch_directory: str = EXPORT_DIRECTORY,
     ) -> None:
         self._scratch_directory = scratch_directory
-        self._parts = routes, calls, callers
-        self._most_message_bytes = most_bytes
-        self._loading: asyncio.Future[type[SqlOverHttp]] | None = None
-        self._pages: WebHandler | None = None
+        self._parts = routes, dispatcher, authenticator
+        self._max_message_bytes = max_bytes
+        self._loading: asyncio.Future[type[SqlHttpHandler]] | None = None
+        self._handler: WebHandler | None = None
 
     def serves(self, path: str) -> bool:
         """Return whether ``path`` belongs to SQL over HTTP."""
@@ -67,7 +67,7 @@ class SqlPages(PathHandler):
 
         Raises BodyUnusable if an upgrade has replaced the modules that are still to be imported.
         """
-        if self._pages is None:
+        if self._handler is None:
             # The import takes 0.3 s of CPU time, for which the event loop would send no heartbeat.
             self._loading = self._loading or run_in_daemon_thread(_import_sql_http, "import")
             try:
@@ -75,95 +75,101 @@ class SqlPages(PathHandler):
             except ImportError as error:
                 self._loading = None
                 log.error("SQL over HTTP can not be loaded", extra={"reason": str(error)})
-                raise BodyUnusable(503, REPLACED.format(error.name)) from error
-            self._pages = self._pages or handler_class(
+                raise BodyReadError(503, IMPORT_FAILED_MESSAGE.format(error.name)) from error
+            self._handler = self._handler or handler_class(
                 *self._parts,
-                most_message_bytes=self._most_message_bytes,
+                max_message_bytes=self._max_message_bytes,
                 scratch_directory=self._scratch_directory,
             )
-        await self._pages(request, response)
+        await self._handler(request, response)
 
 
-def _import_sql_http() -> type[SqlOverHttp]:
-    from dqlite_py.api.rqlite import SqlOverHttp
+def _import_sql_http() -> type[SqlHttpHandler]:
+    from dqlite_py.api.rqlite import SqlHttpHandler
 
-    return SqlOverHttp
+    return SqlHttpHandler
 
 
-class Ports:
+class ServerPorts:
     """Owns all of a server's ports except the peer port, and binds the server's metrics."""
 
     def __init__(
         self,
         config: ServerConfig,
-        security: Security,
+        security: ServerTls,
         replica: Replica,
-        machine: EtcdMachine,
-        services: Services,
-        counts: ServerCounts,
-        token: Token,
+        machine: EtcdStateMachine,
+        services: ServerServices,
+        counters: ServerCounters,
+        token: ClusterToken,
     ) -> None:
         self._config = config
-        self._tls = security.clients
-        metrics, self._routes = Metrics(), services.calls()
-        self._calls = Calls(self._routes.values(), _call_failed, config.observing)
-        authority = security.authority
-        pages = Pages(
+        self._tls = security.client_context
+        metrics, self._routes = MetricsRegistry(), services.guarded_routes()
+        self._dispatcher = CallDispatcher(self._routes.values(), _call_failed, config.observability)
+        authority = security.client_ca
+        pages = HealthPages(
             replica,
             machine,
-            metrics.exposition,
+            metrics.render_exposition,
             metrics_type=CONTENT_TYPE,
             authority=bytes if authority is None else authority.pem,
         )
-        seen = Parts(replica, metrics, services.unguarded(), self._routes, self._calls)
-        callers = self._callers(services.users)
-        self._status = StatusSite(seen, services.users, callers, token)
-        self.observe = self._status.samples.run
-        self._clients = ClientServer(
+        status_sources = StatusDependencies(
+            replica, metrics, services.unguarded_handlers(), self._routes, self._dispatcher
+        )
+        authenticator = self._build_authenticator(services.auth_service)
+        self._status = StatusSite(status_sources, services.auth_service, authenticator, token)
+        self.run_sampler = self._status.history.run
+        self._clients = ClientPortServer(
             self._routes,
-            self._web(pages, callers),
-            self._calls,
-            counts.connection_ended,
+            self._build_web_apps(pages, authenticator),
+            self._dispatcher,
+            counters.count_closed_connection,
             max_request_bytes=config.limits.max_request_bytes,
             settings=config.serving,
         )
-        measured = figures.Measured(
+        metric_sources = figures.MetricSources(
             replica,
             machine,
-            services.hub,
-            services.leases,
+            services.watch_hub,
+            services.lease_service,
             services.gate,
-            self._calls,
+            self._dispatcher,
             self._clients,
             pages,
-            counts,
+            counters,
             config.limits.quota_backend_bytes,
-            security.upkeep.dates,
+            security.renewal.expiry_monitor,
             services.backups,
         )
-        figures.bind(metrics, measured)
+        figures.bind_metrics(metrics, metric_sources)
 
-    def _callers(self, users: AuthService) -> WebCallers:
+    def _build_authenticator(self, users: AuthService) -> HttpAuthenticator:
         """Build the HTTP authenticator, with this server's host names and allowed origins."""
         serving = self._config.serving
         urls = (*self._config.member.advertise_client_urls, *serving.http_urls)
         names = {urlsplit(url).hostname or "" for url in urls}
-        return WebCallers(users, serving.origins, names.union(map(str.lower, serving.hosts)))
+        return HttpAuthenticator(
+            users, serving.cors_origins, names.union(map(str.lower, serving.allowed_hosts))
+        )
 
-    def _web(self, pages: Pages, callers: WebCallers) -> WebApp:
+    def _build_web_apps(self, pages: HealthPages, authenticator: HttpAuthenticator) -> WebApp:
         """Build the metrics and HTTP-only servers; return the client port's HTTP handler."""
-        serving, table = self._config.serving, pages.table()
+        serving, table = self._config.serving, pages.pages_by_path()
         metrics = WebApp(table, self._status)
         self._metrics = HttpServer(metrics, _call_failed, reuse_port=serving.reuse_port)
-        most_bytes = self._config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES
-        gateway = Gateway(self._routes, self._calls, callers, most_message_bytes=most_bytes)
+        max_bytes = self._config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES
+        gateway = JsonGateway(
+            self._routes, self._dispatcher, authenticator, max_message_bytes=max_bytes
+        )
         scratch = f"{self._config.member.data_dir}/{EXPORT_DIRECTORY}"  # emptied at every start
-        sql = SqlPages(self._routes, self._calls, callers, most_bytes, scratch)
+        sql = LazySqlHttpHandler(self._routes, self._dispatcher, authenticator, max_bytes, scratch)
         web = WebApp(
             table,
             gateway if serving.json_gateway else None,
-            serving.origins,
-            serving.hosts,
+            serving.cors_origins,
+            serving.allowed_hosts,
             sql=sql if serving.json_gateway else None,
         )
         self._http = HttpServer(
@@ -178,7 +184,7 @@ class Ports:
         try:
             await self._open_http(self._metrics, own.listen_metrics_urls, tasks)
         except StartRefused as error:
-            if own.metrics_must_listen:
+            if own.metrics_port_required:
                 raise
             # As with etcd, a second server on one machine must start without a flag for this port.
             log.warning("no metrics port", extra={"reason": error.reason})
@@ -194,7 +200,7 @@ class Ports:
     ) -> None:
         endpoints = _endpoints(urls)
         for secure, tls in ((False, None), (True, self._tls)):
-            addresses = [one.address for one in endpoints if one.secure is secure]
+            addresses = [one.address for one in endpoints if one.uses_tls is secure]
             await server.start(addresses, tasks, tls)
 
     async def close(self, grace_s: float) -> None:

@@ -6,13 +6,13 @@ import os
 
 from dqlite_py.backup import s3, storage
 from dqlite_py.backup.encryption import load_identities
-from dqlite_py.backup.restore import Backup
-from dqlite_py.backup.rewind import Target, parse_time
+from dqlite_py.backup.restore import RestoreSource
+from dqlite_py.backup.rewind import RecoveryTarget, parse_time
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import InvalidSetting
 
 
-def backup_of(config: ServerConfig, path: str) -> Backup:
+def resolve_backup(config: ServerConfig, path: str) -> RestoreSource:
     """Return the backup at ``path`` with the point in time to restore.
 
     Raises InvalidSetting and SnapshotRefused.
@@ -20,11 +20,11 @@ def backup_of(config: ServerConfig, path: str) -> Backup:
     As in k3s, a bare file name that is not in the working directory refers to that file in
     ``--snapshot-dir``.
     """
-    storage.require_usable(path)
+    storage.require_usable_location(path)
     if not os.path.dirname(path) and not os.path.exists(path):
-        folder = config.snapshots.folder or f"{config.member.data_dir}-snapshots"
-        named = os.path.join(folder, path)
-        if s3.is_in_bucket(named) or os.path.exists(named):
+        directory = config.snapshots.directory or f"{config.member.data_dir}-snapshots"
+        named = os.path.join(directory, path)
+        if s3.is_s3_url(named) or os.path.exists(named):
             path = named
     point = config.restore
     try:
@@ -32,4 +32,4 @@ def backup_of(config: ServerConfig, path: str) -> Backup:
     except ValueError as error:
         raise InvalidSetting(setting="restore-until", reason=str(error)) from None
     identities = load_identities([point.identity_file] if point.identity_file else [])
-    return Backup(path, Target(unix_s, point.revision, point.timeline), identities)
+    return RestoreSource(path, RecoveryTarget(unix_s, point.revision, point.timeline), identities)

@@ -11,66 +11,66 @@ from collections.abc import Callable
 from random import SystemRandom
 from typing import Any
 
-from dqlite_py.api.figures import ServerCounts
-from dqlite_py.api.status import status_of
+from dqlite_py.api.figures import ServerCounters
+from dqlite_py.api.status import grpc_status_of
 from dqlite_py.cluster import ids
-from dqlite_py.cluster.enrollment_service import MemberView
+from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
 from dqlite_py.errors import DqliteError, Fatal, StartRefused
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.records import dataclass
-from dqlite_py.replica.assembly import ReplicaSettings, World, assemble
+from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
-from dqlite_py.server.log_time import log_time_kept
-from dqlite_py.server.membership import Membership, enter_cluster
-from dqlite_py.server.ports import Ports
-from dqlite_py.server.services import Services
+from dqlite_py.server.log_time import preserve_log_mtime
+from dqlite_py.server.membership import ClusterMembership, open_or_join_cluster
+from dqlite_py.server.ports import ServerPorts
+from dqlite_py.server.services import ServerServices
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import TimedDisk
 from dqlite_py.system.network import TcpNetwork
-from dqlite_py.system.threads import ThreadWorkers
+from dqlite_py.system.threads import ThreadWorkerFactory
 from dqlite_py.version import PRODUCT_VERSION
 
 log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 1.0
-HAND_OVER_S = 2.0
-FLUSH_LIMIT_S = 3.5  # from the start of a shutdown until the last changes are archived
-STOP_LIMIT_S = 4.0  # a shutdown may take 5 s in total
-THREAD_JOIN_S = 2.0
+LEADERSHIP_TRANSFER_TIMEOUT_S = 2.0
+ARCHIVE_FLUSH_DEADLINE_S = 3.5  # from the start of a shutdown until the last changes are archived
+STOP_TIMEOUT_S = 4.0  # a shutdown may take 5 s in total
+THREAD_JOIN_TIMEOUT_S = 2.0
 PUBLISH_RETRY_S = 0.1
-PUBLISH_AGAIN_S = 5.0
-WAIT_TOLD_AFTER_S = 3.0  # shorter waits are normal during a start or an election
-REMOVED = "the member has been permanently removed from the cluster"
+ADDRESS_PUBLISH_RETRY_S = 5.0
+NOT_READY_LOG_INTERVAL_S = 3.0  # shorter waits are normal during a start or an election
+MEMBER_REMOVED_MESSAGE = "the member has been permanently removed from the cluster"
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class HostProgram:
     """The callbacks and settings of the program that runs a member, such as the CLI."""
 
-    opened: Callable[[Server], None]  # called when the client port is open
-    ready: Callable[[], None] = lambda: None  # called when the member is also a voter
+    on_serving: Callable[[Server], None]  # called when the client port is open
+    on_ready: Callable[[], None] = lambda: None  # called when the member is also a voter
     direct_readers: int = 0  # see ``ReplicaLimits``
 
 
-async def run_until(stop: asyncio.Event, config: ServerConfig, host: Host) -> int:
+async def run_server(stop: asyncio.Event, config: ServerConfig, host: HostProgram) -> int:
     """Run a server until ``stop`` is set, shut it down, and return the exit code.
 
     On shutdown the server transfers leadership and gives running calls a grace period; no data is
     lost. Signals, resource limits and other process-wide state belong to ``host``. Raises
     StartRefused or InvalidSetting if the server cannot start, and Fatal if it must not continue.
     """
-    counts = ServerCounts()
-    disk = TimedDisk(f"{config.member.data_dir}/raft", counts.wal_fsync_s.observe)
-    serving = asyncio.ensure_future(_build_and_run(config, disk, counts, stop, host))
+    counters = ServerCounters()
+    disk = TimedDisk(f"{config.member.data_dir}/raft", counters.wal_fsync_s.observe)
+    serving = asyncio.ensure_future(_build_and_run(config, disk, counters, stop, host))
     stopping = asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait([serving, stopping], return_when=asyncio.FIRST_COMPLETED)
         if not serving.done():
             # Joining or replaying the log may take long and does not check ``stop``.
-            await asyncio.wait([serving], timeout=STOP_LIMIT_S)
+            await asyncio.wait([serving], timeout=STOP_TIMEOUT_S)
         if not serving.done():
             serving.cancel()
             await asyncio.wait([serving])
@@ -80,47 +80,51 @@ async def run_until(stop: asyncio.Event, config: ServerConfig, host: Host) -> in
 
 
 async def _build_and_run(
-    config: ServerConfig, disk: TimedDisk, counts: ServerCounts, stop: asyncio.Event, host: Host
+    config: ServerConfig,
+    disk: TimedDisk,
+    counters: ServerCounters,
+    stop: asyncio.Event,
+    host: HostProgram,
 ) -> int:
     """Build the server's components in dependency order, and run the server."""
     if config.join.witness:
         raise StartRefused(reason="a witness is a process of its own: `dqlite-py server --witness`")
-    membership = await enter_cluster(config, disk, counts.tls_refused, stop)
-    workers = ThreadWorkers(asyncio.get_running_loop())
-    network = TcpNetwork(membership.security.peers, reuse_port=config.serving.reuse_port)
-    world = World(SystemClock(), workers, disk, network, SystemRandom())
-    machine = EtcdMachine()
+    membership = await open_or_join_cluster(config, disk, counters.count_tls_failure, stop)
+    workers = ThreadWorkerFactory(asyncio.get_running_loop())
+    network = TcpNetwork(membership.tls.peer_tls, reuse_port=config.serving.reuse_port)
+    world = ReplicaSeams(SystemClock(), workers, disk, network, SystemRandom())
+    machine = EtcdStateMachine()
     limits = _replica_limits(config, host.direct_readers)
     try:
         settings = _replica_settings(config, membership, limits)
-        with log_time_kept(membership.datadir.raft_path):
-            parts = await assemble(membership.datadir, machine, world, settings)
+        with preserve_log_mtime(membership.datadir.raft_path):
+            parts = await assemble_replica(membership.datadir, machine, world, settings)
         if membership.token.former is not None:
-            parts.transport.accept_too(membership.token.former.key)
+            parts.transport.accept_former_secret(membership.token.former.key)
         replica = Replica(parts)
-        services = Services(config, membership, replica, machine, world, limits)
+        services = ServerServices(config, membership, replica, machine, world, limits)
         _serve_enrollment(config, membership, replica, machine)
-        ports = Ports(
-            config, membership.security, replica, machine, services, counts, membership.token
+        ports = ServerPorts(
+            config, membership.tls, replica, machine, services, counters, membership.token
         )
         server = Server(config, membership, replica, services, ports, host)
         return await server.run(stop)
     finally:
         workers.close()
-        await workers.ended(THREAD_JOIN_S)
+        await workers.wait_for_threads(THREAD_JOIN_TIMEOUT_S)
         membership.datadir.close()
 
 
 def _serve_enrollment(
-    config: ServerConfig, membership: Membership, replica: Replica, machine: EtcdMachine
+    config: ServerConfig, membership: ClusterMembership, replica: Replica, machine: EtcdStateMachine
 ) -> None:
     def authenticates_certificates() -> bool:
-        return config.security.client.client_cert_auth and not machine.auth.is_off
+        return config.security.client.client_cert_auth and not machine.auth.is_auth_disabled
 
-    view = MemberView(
+    view = RunningMemberInfo(
         replica.cluster_id, replica.member_id, replica.members, authenticates_certificates
     )
-    membership.security.serve_enrollment(membership.token, view)
+    membership.tls.serve_enrollment(membership.token, view)
 
 
 def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:
@@ -128,36 +132,36 @@ def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:
     return ReplicaLimits(
         tick_interval_s=raft.heartbeat_interval_ms / 1000,
         election_ticks=raft.election_ticks,
-        election_ticks_max=raft.election_ticks_max,
-        checkpoint_entries=raft.snapshot_count,
+        max_election_ticks=raft.max_election_ticks,
+        checkpoint_interval_entries=raft.snapshot_count,
         catch_up_entries=raft.catch_up_entries,
-        learners_max=raft.learners_max,
+        max_learners=raft.max_learners,
         pre_vote=raft.pre_vote,
-        slow_apply_s=config.observing.slow_apply_s,
-        direct_readers=direct_readers,
-        check_bytes_per_s=config.upkeep.page_check_mib_per_s << 20,
-        deltas_after_s=config.upkeep.downgrade_window_s,
+        slow_apply_s=config.observability.slow_apply_threshold_s,
+        max_caller_thread_readers=direct_readers,
+        scrub_bytes_per_s=config.maintenance.page_check_mib_per_s << 20,
+        downgrade_window_s=config.maintenance.downgrade_window_s,
     )
 
 
 def _replica_settings(
-    config: ServerConfig, membership: Membership, limits: ReplicaLimits
+    config: ServerConfig, membership: ClusterMembership, limits: ReplicaLimits
 ) -> ReplicaSettings:
     peer_urls = config.member.advertise_peer_urls
     return ReplicaSettings(
         secret=membership.token.key,
         listen_addresses=config.member.listen_peer_urls,
-        make_member_id=ids.added_member_id,
+        make_member_id=ids.derive_added_member_id,
         limits=limits,
         report=lambda event, fields: log.info(event, extra=fields),
         warn=lambda event, fields: log.warning(event, extra=fields),
         machine_for=lambda record: SqlMachine(record.quota_bytes),
-        product=PRODUCT_VERSION,
+        product_version=PRODUCT_VERSION,
         # Publish peer URLs only if they were configured; the default says nothing about
         # reachability.
         peer_urls=() if peer_urls == DEFAULT_PEER_URLS else peer_urls,
-        found_at=dict(config.join.initial_cluster),
-        former_clusters=membership.former_clusters,
+        extra_peer_urls=dict(config.join.initial_cluster),
+        former_clusters=membership.former_cluster_ids,
     )
 
 
@@ -167,11 +171,11 @@ class Server:
     def __init__(
         self,
         config: ServerConfig,
-        membership: Membership,
+        membership: ClusterMembership,
         replica: Replica,
-        services: Services,
-        ports: Ports,
-        host: Host,
+        services: ServerServices,
+        ports: ServerPorts,
+        host: HostProgram,
     ) -> None:
         self._config = config
         self._membership = membership
@@ -187,17 +191,17 @@ class Server:
                 listening = asyncio.Event()
                 background = [
                     tasks.create_task(self.replica.run(listening.set)),
-                    tasks.create_task(self._membership.security.upkeep.run()),
-                    *(tasks.create_task(run()) for run in self.services.background),
-                    tasks.create_task(self._ports.observe()),
+                    tasks.create_task(self._membership.tls.renewal.run()),
+                    *(tasks.create_task(run()) for run in self.services.background_tasks),
+                    tasks.create_task(self._ports.run_sampler()),
                 ]
-                self._watching = tasks.create_task(self.services.hub.run())
+                self._watch_task = tasks.create_task(self.services.watch_hub.run())
                 main = tasks.create_task(self._serve(stop, listening, tasks))
                 await main
                 for task in background:
                     task.cancel()
         except BaseExceptionGroup as group:
-            raise first_cause(group) from None
+            raise first_leaf_exception(group) from None
         finally:
             await self._close()
         return main.result()
@@ -209,7 +213,7 @@ class Server:
         """
         try:
             await self._ports.close(0.0)
-            with log_time_kept(self._membership.datadir.raft_path):
+            with preserve_log_mtime(self._membership.datadir.raft_path):
                 await self.replica.close()
         except DqliteError as error:
             log.error("not closed in good order", extra={"reason": str(error)})
@@ -220,27 +224,27 @@ class Server:
         await listening.wait()
         await self._ports.open_for_metrics(tasks)
         stopping = asyncio.ensure_future(stop.wait())
-        removed = asyncio.ensure_future(self.replica.removed())
-        opened = asyncio.ensure_future(self.replica.ready())
-        self._explaining = tasks.create_task(self._explain())
-        waiting: list[asyncio.Future[Any]] = [stopping, removed, opened, self._explaining]
+        removed = asyncio.ensure_future(self.replica.wait_removed())
+        opened = asyncio.ensure_future(self.replica.wait_ready())
+        self._not_ready_logger = tasks.create_task(self._log_while_not_ready())
+        waiting: list[asyncio.Future[Any]] = [stopping, removed, opened, self._not_ready_logger]
         try:
             await asyncio.wait([stopping, removed, opened], return_when=asyncio.FIRST_COMPLETED)
             if opened.done():
                 await self.services.check_before_serving()
                 await self._ports.open_for_clients(tasks)
-                self._host.opened(self)
+                self._host.on_serving(self)
                 waiting.append(tasks.create_task(self._publish()))
                 await asyncio.wait([stopping, removed], return_when=asyncio.FIRST_COMPLETED)
-            flush_by_s = asyncio.get_running_loop().time() + FLUSH_LIMIT_S
+            flush_by_s = asyncio.get_running_loop().time() + ARCHIVE_FLUSH_DEADLINE_S
             if stopping.done():
-                await self._hand_over()
-            self._watching.cancel()  # ends the watch streams, which would outlast the grace period
+                await self._transfer_leadership()
+            self._watch_task.cancel()  # ends the watch streams, which would outlast the grace period
             self.services.feeds.stop()  # ends the change feeds, for the same reason
             await self._ports.close(STOP_GRACE_S)
             await self.services.flush_backups(flush_by_s - asyncio.get_running_loop().time())
             if removed.done():
-                raise StartRefused(reason=self._why_removed())
+                raise StartRefused(reason=self._removed_message())
             return 0
         finally:
             for future in waiting:
@@ -253,11 +257,11 @@ class Server:
         promoted.
         """
         while True:
-            if await self._is_published():
+            if await self._try_publish():
                 break
             await asyncio.sleep(PUBLISH_RETRY_S)
-        self._explaining.cancel()
-        self._host.ready()
+        self._not_ready_logger.cancel()
+        self._host.on_ready()
         log.info(
             "ready to serve client requests",
             extra={
@@ -266,16 +270,16 @@ class Server:
                 "client_urls": ",".join(self._config.member.listen_client_urls),
             },
         )
-        if self._config.member.is_for_clients_here:
+        if self._config.member.serves_only_local_clients:
             log.info("serves clients on this machine only: --listen-client-urls lets others in")
         await self._publish_addresses()
 
-    async def _is_published(self) -> bool:
+    async def _try_publish(self) -> bool:
         """Update this member's entry in the member list; return whether it is ready to serve."""
         own, replica = self._config.member, self.replica
         try:
-            await replica.addresses.publish()
-            await replica.barrier()
+            await replica.peer_url_publisher.publish()
+            await replica.read_barrier()
             record = next((m for m in replica.members() if m.id == replica.member_id), None)
             if record is None:
                 return False
@@ -286,7 +290,7 @@ class Server:
         except Fatal:
             raise
         except DqliteError as error:
-            log.debug("not published yet", extra={"reason": status_of(error)[1]})
+            log.debug("not published yet", extra={"reason": grpc_status_of(error)[1]})
             return False
         return not replica.is_learner or record.stays_learner
 
@@ -298,49 +302,49 @@ class Server:
         """
         while True:
             try:
-                if await self.replica.addresses.publish():
+                if await self.replica.peer_url_publisher.publish():
                     return
             except Fatal:
                 raise
             except DqliteError as error:
-                log.debug("addresses not published yet", extra={"reason": status_of(error)[1]})
-            await asyncio.sleep(PUBLISH_AGAIN_S)
+                log.debug("addresses not published yet", extra={"reason": grpc_status_of(error)[1]})
+            await asyncio.sleep(ADDRESS_PUBLISH_RETRY_S)
 
-    async def _explain(self) -> None:
+    async def _log_while_not_ready(self) -> None:
         """Until this member is ready, log what it is waiting for whenever that changes."""
-        told = None
+        logged = None
         while True:
-            await asyncio.sleep(WAIT_TOLD_AFTER_S)
+            await asyncio.sleep(NOT_READY_LOG_INTERVAL_S)
             wait = self.replica.why_not_ready()
-            if wait != told:
+            if wait != logged:
                 log.warning("not ready", extra={"reason": wait.reason, "remedy": wait.remedy})
-                told = wait
+                logged = wait
 
-    def _why_removed(self) -> str:
-        folder, join = self._config.member.data_dir, self._config.join
+    def _removed_message(self) -> str:
+        directory, join = self._config.member.data_dir, self._config.join
         # The same command line can rejoin.
         knows_others = join.server or len(join.initial_cluster) > 1
         how = "again" if knows_others else "with --server and --token"
         return (
-            f"{REMOVED}; to let this server join again as a new member, move {folder} away and "
+            f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, move {directory} away and "
             f"start it {how}"
         )
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership(self) -> None:
         """Transfer leadership before stopping, if this member is the leader and is not alone."""
         replica = self.replica
         if not replica.is_leader or len(replica.members()) < 2:
             return
         try:
-            async with asyncio.timeout(HAND_OVER_S):
+            async with asyncio.timeout(LEADERSHIP_TRANSFER_TIMEOUT_S):
                 await replica.transfer_leadership(0)
         except TimeoutError:
             log.warning("leadership not handed over", extra={"reason": "timed out"})
         except DqliteError as error:
-            log.warning("leadership not handed over", extra={"reason": status_of(error)[1]})
+            log.warning("leadership not handed over", extra={"reason": grpc_status_of(error)[1]})
 
 
-def first_cause(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def first_leaf_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the first exception in an exception group, descending into nested groups."""
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):

@@ -24,38 +24,44 @@ from dqlite_py.api import (
     sql,
     watch,
 )
-from dqlite_py.api.gate import Gate
+from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Route, table
+from dqlite_py.api.routes import Route, routes_by_path
 from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES
-from dqlite_py.api.watch import WatchJudge
-from dqlite_py.auth.passwords import Passwords
+from dqlite_py.api.watch import WatchAuthorizer
+from dqlite_py.auth.passwords import PasswordHasher
 from dqlite_py.auth.service import AuthService
-from dqlite_py.auth.tokens import SimpleTokens, TokenKind
+from dqlite_py.auth.tokens import SimpleTokens, TokenProvider
 from dqlite_py.backup.health import BackupHealth
-from dqlite_py.backup.saving import Saver
-from dqlite_py.cluster.admission import JoinService, Promoter, VisitService
-from dqlite_py.cluster.first_start import proven_by_certificate
+from dqlite_py.backup.saving import SnapshotSaver
+from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeService
+from dqlite_py.cluster.first_start import has_mutual_peer_tls
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.kv.compactor import AutoCompactor, Compactor, PeriodicPolicy, Policy, RevisionPolicy
-from dqlite_py.kv.hashkv import CorruptionCheck
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.quota import Quota
-from dqlite_py.kv.service import AuthCommands, KvService
-from dqlite_py.kv.upkeep import Upkeep
-from dqlite_py.lease.service import LeaseService, LeaseTables
-from dqlite_py.replica.assembly import World
+from dqlite_py.kv.compactor import (
+    AutoCompactor,
+    CompactionPolicy,
+    Compactor,
+    PeriodicCompactionPolicy,
+    RevisionCompactionPolicy,
+)
+from dqlite_py.kv.hashkv import CorruptionChecker
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.quota import StorageQuota
+from dqlite_py.kv.service import AuthCommandWriter, KvService
+from dqlite_py.kv.upkeep import KeyspaceMaintenance
+from dqlite_py.lease.service import LeaseService, LeaseStore
+from dqlite_py.replica.assembly import ReplicaSeams
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
-from dqlite_py.server.membership import Membership
+from dqlite_py.server.membership import ClusterMembership
 from dqlite_py.sql.keyspace import KeyspaceTables
 from dqlite_py.sql.limits import SqlLimits
 from dqlite_py.sql.service import SqlService
 from dqlite_py.status.site import lazy_overview
-from dqlite_py.system.tls.dates import CertificateDates
+from dqlite_py.system.tls.dates import ExpiryMonitor
 from dqlite_py.version import CLUSTER_VERSION, PRODUCT_VERSION
-from dqlite_py.watch.history import History
+from dqlite_py.watch.history import HistoryReader
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 
 if TYPE_CHECKING:
@@ -63,7 +69,7 @@ if TYPE_CHECKING:
     from dqlite_py.backup.service import BackupService
 
 
-class Services:
+class ServerServices:
     """The services of one member, and the route table that exposes them.
 
     ``background_tasks`` are coroutine functions that run until cancelled. The caller creates and
@@ -73,10 +79,10 @@ class Services:
     def __init__(
         self,
         config: ServerConfig,
-        membership: Membership,
+        membership: ClusterMembership,
         replica: Replica,
-        machine: EtcdMachine,
-        world: World,
+        machine: EtcdStateMachine,
+        world: ReplicaSeams,
         limits: ReplicaLimits,
     ) -> None:
         self._config = config
@@ -85,100 +91,102 @@ class Services:
         self._world = world
         self._limits = limits
         self._headers = HeaderFiller(replica)
-        self._calls = health.routes()
-        self.background: list[Callable[[], Coroutine[Any, Any, None]]] = []
+        self._routes = health.routes()
+        self.background_tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.backups = BackupHealth()
         self._backup: BackupService | None = None
-        self.users = self._serve_users(membership.security.signing)
-        self.gate = Gate(self.users, replica, election_timeout_s=limits.election_timeout_s)
+        self.auth_service = self._serve_users(membership.tls.jwt_keys)
+        self.gate = AccessGate(
+            self.auth_service, replica, election_timeout_s=limits.election_timeout_s
+        )
         self._serve_keys()
         self._serve_watches()
         self._serve_members(membership)
         self._serve_databases()
-        self._serve_admin(membership.security.upkeep.dates)
+        self._serve_admin(membership.tls.renewal.expiry_monitor)
 
-    def calls(self) -> dict[str, Route]:
+    def guarded_routes(self) -> dict[str, Route]:
         """Return the route table for clients, with every handler behind the access gate."""
-        guard = self.gate.guard
-        served = table(guard(self._calls))
-        served |= table(guard(concurrency.routes(served)))
-        return served | table(guard(reflection.routes(served)))
+        guard = self.gate.guard_routes
+        served = routes_by_path(guard(self._routes))
+        served |= routes_by_path(guard(concurrency.routes(served)))
+        return served | routes_by_path(guard(reflection.routes(served)))
 
-    def unguarded(self) -> dict[str, Callable[..., Any]]:
+    def unguarded_handlers(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers by path without the access gate, for the server's own calls."""
-        return {route.path: route.handler for route in self._calls}
+        return {route.path: route.handler for route in self._routes}
 
     def _serve_users(self, signing: SigningKeys | None) -> AuthService:
         """Build the Auth service: users, roles and auth tokens."""
         settings, replica, clock = self._config.authentication, self._replica, self._world.clock
-        book, commands = self._machine.auth, AuthCommands(replica, self._machine)
-        tokens: TokenKind
+        auth_cache, commands = self._machine.auth, AuthCommandWriter(replica, self._machine)
+        tokens: TokenProvider
         if settings.jwt is not None:
             # Imported late: it takes 9 MB of memory.
-            from dqlite_py.auth.signed_tokens import SignedTokens
+            from dqlite_py.auth.signed_tokens import JwtTokens
 
             assert signing is not None  # unusable keys have already failed the start
-            tokens = SignedTokens(signing, ttl_s=settings.jwt.ttl_s, wall_s=clock.wall_s)
+            tokens = JwtTokens(signing, ttl_s=settings.jwt.ttl_s, wall_s=clock.wall_s)
         else:
             random = self._world.random
             tokens = SimpleTokens(
-                replica, book, commands, random, clock.now_s, ttl_s=settings.token_ttl_s
+                replica, auth_cache, commands, random, clock.now_s, ttl_s=settings.token_ttl_s
             )
         service = AuthService(
             replica,
-            book,
+            auth_cache,
             commands,
             tokens,
-            Passwords(settings.bcrypt_cost),
+            PasswordHasher(settings.bcrypt_cost),
             trusts_certificates=self._config.security.client.client_cert_auth,
         )
-        self._calls += auth.routes(service, self._headers)
-        self.background.append(service.run)
+        self._routes += auth.routes(service, self._headers)
+        self.background_tasks.append(service.run)
         return service
 
     def _serve_keys(self) -> None:
         """Build the KV, Lease and Maintenance services, compaction and the corruption check."""
         replica, machine, limits = self._replica, self._machine, self._config.limits
         quota_bytes = limits.quota_backend_bytes
-        quota = Quota(replica, machine, quota_bytes)
-        self.leases = LeaseService(
+        quota = StorageQuota(replica, machine, quota_bytes)
+        self.lease_service = LeaseService(
             replica,
-            LeaseTables(replica, machine, quota),
+            LeaseStore(replica, machine, quota),
             self._world.random,
             self._world.clock.now_s,
             election_timeout_s=self._limits.election_timeout_s,
         )
-        self.keys = keys = KvService(
+        self.kv_service = keys = KvService(
             replica,
             machine,
             max_request_bytes=limits.max_request_bytes,
             max_txn_ops=limits.max_txn_ops,
             quota=quota,
         )
-        upkeep = Upkeep(replica, machine, cluster_version=CLUSTER_VERSION)
-        self._calls += [
+        kv_maintenance = KeyspaceMaintenance(replica, machine, cluster_version=CLUSTER_VERSION)
+        self._routes += [
             *kv.routes(keys, self._headers),
-            *lease.routes(self.leases, self._headers, self.gate.as_caller),
+            *lease.routes(self.lease_service, self._headers, self.gate.run_as_caller),
             *maintenance.routes(
-                keys, upkeep, machine, replica, self._headers, quota_bytes=quota_bytes
+                keys, kv_maintenance, machine, replica, self._headers, quota_bytes=quota_bytes
             ),
         ]
-        compare_every_s = self._config.upkeep.compare_every_s
-        self._corruption = CorruptionCheck(replica, machine, interval_s=compare_every_s)
-        self.background += [
-            self.leases.run,
+        compare_every_s = self._config.maintenance.corrupt_check_interval_s
+        self._corruption = CorruptionChecker(replica, machine, interval_s=compare_every_s)
+        self.background_tasks += [
+            self.lease_service.run,
             Compactor(replica, machine).run,
             self._corruption.run,
             *self._auto_compaction(),
         ]
 
     def _auto_compaction(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
-        settings, now_s = self._config.upkeep, self._world.clock.now_s
-        policy: Policy
-        if settings.compact_after_s:
-            policy = PeriodicPolicy(settings.compact_after_s, now_s())
-        elif settings.compact_revisions:
-            policy = RevisionPolicy(settings.compact_revisions)
+        settings, now_s = self._config.maintenance, self._world.clock.now_s
+        policy: CompactionPolicy
+        if settings.retention_s:
+            policy = PeriodicCompactionPolicy(settings.retention_s, now_s())
+        elif settings.retention_revisions:
+            policy = RevisionCompactionPolicy(settings.retention_revisions)
         else:
             return []
         return [AutoCompactor(self._replica, self._machine, policy, now_s).run]
@@ -190,37 +198,39 @@ class Services:
         """
         config, machine = self._config, self._machine
         limits = WatchLimits(
-            progress_interval_s=config.serving.progress_interval_s,
+            progress_interval_s=config.serving.watch_progress_interval_s,
             fragment_bytes=config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES,
         )
-        self.hub = WatchHub(self._replica, machine, History(), limits, self._world.random)
-        machine.subscribe(self.hub.advanced)
-        machine.auth.subscribe(self.hub.hold)
-        self._calls += watch.routes(self.hub, partial(WatchJudge, self.gate))
-        self.background.append(self._judge_watchers)
+        self.watch_hub = WatchHub(
+            self._replica, machine, HistoryReader(), limits, self._world.random
+        )
+        machine.subscribe_revision(self.watch_hub.on_revision)
+        machine.auth.subscribe(self.watch_hub.pause_for_auth_change)
+        self._routes += watch.routes(self.watch_hub, partial(WatchAuthorizer, self.gate))
+        self.background_tasks.append(self._reauthorize_watchers)
 
-    async def _judge_watchers(self) -> None:
+    async def _reauthorize_watchers(self) -> None:
         while True:
-            await self._machine.auth.changed()
-            await self.hub.judge_again()
+            await self._machine.auth.wait_for_change()
+            await self.watch_hub.reauthorize_watchers()
 
-    def _serve_members(self, membership: Membership) -> None:
+    def _serve_members(self, membership: ClusterMembership) -> None:
         """Build the Cluster and Join services, the peer probe service and the learner promoter."""
         config, replica, random_bytes = self._config, self._replica, self._world.random.randbytes
         token = membership.token
         joins = JoinService(replica, token, self._world.clock, random_bytes)
-        VisitService(
+        PeerProbeService(
             replica,
             joins,
             token,
             membership.origin,
-            by_certificate=proven_by_certificate(
+            by_certificate=has_mutual_peer_tls(
                 config.security.peer, config.member.listen_peer_urls
             ),
             random_bytes=random_bytes,
         )
-        self._calls += [*cluster.routes(replica, self._headers), *dqlite_v1.join_routes(joins)]
-        self.background.append(Promoter(replica).run)
+        self._routes += [*cluster.routes(replica, self._headers), *dqlite_v1.join_routes(joins)]
+        self.background_tasks.append(LearnerPromoter(replica).run)
 
     def _serve_databases(self) -> None:
         """Build the SQL service, which serves user databases and queries over the etcd keyspace."""
@@ -232,27 +242,38 @@ class Services:
             new_id=self._world.random.randbytes,
             request_timeout_s=self._limits.request_timeout_s,
             keyspace=KeyspaceTables(self._replica, self._machine),
-            limits=SqlLimits(limits.sql_statement_s, limits.sql_query_s, limits.sql_idle_s),
+            limits=SqlLimits(
+                limits.sql_statement_timeout_s,
+                limits.sql_query_timeout_s,
+                limits.sql_idle_timeout_s,
+            ),
         )
         self.feeds = service.feeds
-        self._calls += sql.routes(service, self.gate.as_caller)
+        self._routes += sql.routes(service, self.gate.run_as_caller)
         # The same routes, for the program that embeds this member.
-        self.owned_sql = partial(sql.owned, service, self.users.audit)
+        self.make_embedded_sql_routes = partial(
+            sql.embedded_routes, service, self.auth_service.audit
+        )
 
-    def _serve_admin(self, dates: CertificateDates) -> None:
+    def _serve_admin(self, dates: ExpiryMonitor) -> None:
         """Build the Admin service and, if configured, scheduled snapshots and log archiving."""
         own, clock = self._config.member, self._world.clock
-        saver = Saver(self._replica, PRODUCT_VERSION)
-        self._calls += admin.AdminHandlers(
-            self._replica, own.name, saver, self.backups, dates.found, lazy_overview(self._replica)
+        saver = SnapshotSaver(self._replica, PRODUCT_VERSION)
+        self._routes += admin.AdminHandlers(
+            self._replica,
+            own.name,
+            saver,
+            self.backups,
+            dates.validities,
+            lazy_overview(self._replica),
         ).routes()
         plan = self._config.snapshots
-        if plan.schedule or plan.record_every_s:
+        if plan.schedule or plan.archive_interval_s:
             # Imported late to keep the start fast.
             from dqlite_py.backup.service import BackupService
 
             self._backup = BackupService(self._replica, saver, plan, own, clock, self.backups)
-            self.background.append(self._backup.run)
+            self.background_tasks.append(self._backup.run)
 
     async def flush_backups(self, timeout_s: float) -> None:
         """Archive the last changes, after clients are disconnected and before the replica stops."""
@@ -265,7 +286,10 @@ class Services:
         Raises StartRefused if the data differs, because the server cannot know which copy is
         correct.
         """
-        if self._config.upkeep.compares_at_start and await self._corruption.differs_from_others():
+        if (
+            self._config.maintenance.initial_corrupt_check
+            and await self._corruption.differs_from_peers()
+        ):
             raise StartRefused(
                 reason="the data of this member differs from that of others; compare "
                 "`etcdctl endpoint hashkv`, remove the member that is wrong and join it anew"

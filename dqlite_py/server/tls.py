@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dqlite_py.cluster.ca_names import USER_UNIT, WITNESS_UNIT
-from dqlite_py.cluster.enrollment_service import EnrollmentService, MemberView
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.ca_names import USER_ORG_UNIT, WITNESS_ORG_UNIT
+from dqlite_py.cluster.enrollment_service import EnrollmentService, RunningMemberInfo
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import (
     Endpoint,
     JwtConfig,
@@ -19,48 +19,48 @@ from dqlite_py.config import (
     ServerConfig,
     TlsConfig,
 )
-from dqlite_py.errors import DiskFull, StartRefused, disk_failure
+from dqlite_py.errors import DiskFull, StartRefused, classify_disk_error
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, replace_file
 from dqlite_py.system.network import NetworkTls
-from dqlite_py.system.tls.authority import find_authority
+from dqlite_py.system.tls.authority import find_ca_bundle
 from dqlite_py.system.tls.contexts import (
-    Allowed,
-    FollowingContext,
-    Refusals,
+    HandshakeMonitor,
+    ReloadingTlsContext,
+    SubjectAllowlist,
     TlsFiles,
     TlsPolicy,
     client_context,
     server_context,
 )
 from dqlite_py.system.tls.dates import (
-    AUTHORITY,
-    CLIENT,
-    REVOCATIONS,
-    SERVER,
-    CertificateDates,
-    Upkeep,
-    Watched,
+    CA_CERT,
+    CLIENT_CERT,
+    CRL,
+    SERVER_CERT,
+    CertificateRenewer,
+    ExpiryMonitor,
+    WatchedTlsFile,
 )
-from dqlite_py.system.tls.pem import stamp
+from dqlite_py.system.tls.pem import file_stamps
 
 if TYPE_CHECKING:
     from dqlite_py.auth.signed_tokens import SigningKeys
 
 log = logging.getLogger(__name__)
 
-PORTS = ("client", "peer")
+TLS_PORT_NAMES = ("client", "peer")
 CLIENT_ALPN = ("h2", "http/1.1")
-VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
-OwnPair = Callable[[], tuple[str, str]]
+TLS_VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
+SelfSignedPairFactory = Callable[[], tuple[str, str]]
 """Creates or renews a self-signed key pair if necessary, and returns its two paths.
 
 Raises DiskFailed.
 """
 
 
-class ClientAuthority:
+class ClientCaBundle:
     """The CA bundle that verifies the client port's certificate, reloaded when the files change."""
 
     def __init__(self, files: TlsFiles) -> None:
@@ -73,43 +73,45 @@ class ClientAuthority:
 
         While a file is unreadable, return the last bundle.
         """
-        found = stamp(self._files.paths())
-        if found != self._seen:
+        current = file_stamps(self._files.paths())
+        if current != self._seen:
             try:
-                self._bundle = find_authority(self._files)
+                self._bundle = find_ca_bundle(self._files)
             except ValueError as error:  # the files are being renewed
                 log.warning("the authority can not be told", extra={"reason": str(error)})
-            self._seen = found
+            self._seen = current
         return self._bundle
 
 
 @dataclass(frozen=True, slots=True)
-class Security:
+class ServerTls:
     """A server's TLS contexts and related keys. A context is None if its port does not use TLS."""
 
-    clients: ssl.SSLContext | None
-    authority: ClientAuthority | None  # verifies the client port
-    peers: NetworkTls | None
-    joining: TlsFiles  # the certificate and CAs for calling another member's client port
-    upkeep: Upkeep  # watches and renews the files while the server runs
-    signing: SigningKeys | None = None
+    client_context: ssl.SSLContext | None
+    client_ca: ClientCaBundle | None  # verifies the client port
+    peer_tls: NetworkTls | None
+    join_files: TlsFiles  # the certificate and CAs for calling another member's client port
+    renewal: CertificateRenewer  # watches and renews the files while the server runs
+    jwt_keys: SigningKeys | None = None
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
 
-    def serve_enrollment(self, token: Token, view: MemberView | None = None) -> None:
+    def serve_enrollment(
+        self, token: ClusterToken, member_info: RunningMemberInfo | None = None
+    ) -> None:
         """Start serving enrollment requests that prove ``token``.
 
         ``member_info`` is None until the member runs.
         """
         if self.enrollment is not None:
-            self.enrollment.token, self.enrollment.view = token, view
+            self.enrollment.token, self.enrollment.member_info = token, member_info
 
 
-def secure(
+def load_server_tls(
     config: ServerConfig,
     datadir: DataDir,
     disk: Disk,
-    refused: Callable[[str], None] | None = None,
-) -> Security:
+    on_tls_failure: Callable[[str], None] | None = None,
+) -> ServerTls:
     """Load the configured certificates and keys, or generate self-signed ones for auto TLS.
 
     Generated certificates are stored in ``pki/`` of the open data directory. Settings that have no
@@ -117,36 +119,45 @@ def secure(
     handshake. Raises StartRefused, naming the unusable file, and DiskFailed.
     """
     own, settings = config.member, config.security
-    for line in without_effect(settings, own.listen_client_urls, own.listen_peer_urls):
+    for line in ineffective_setting_warnings(
+        settings, own.listen_client_urls, own.listen_peer_urls
+    ):
         log.warning("settings without effect", extra={"reason": line})
     policy = _policy(settings)
-    refusals = {port: Refusals(port, partial(refused, port) if refused else None) for port in PORTS}
+    refusals = {
+        port: HandshakeMonitor(port, partial(on_tls_failure, port) if on_tls_failure else None)
+        for port in TLS_PORT_NAMES
+    }
     sides = {"client": settings.client, "peer": settings.peer}
-    pairs = _own_pairs(config, datadir)
+    pairs = _self_signed_factories(config, datadir)
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
     clients, authority, peers = None, None, None
-    enrollment = EnrollmentService.for_ca_files(*(each.authorities for each in files.values()))
+    enrollment = EnrollmentService.for_ca_files(*(each.ca_bundle for each in files.values()))
     if "client" in files:
-        clients = _clients(settings.client, files["client"], policy, refusals["client"], enrollment)
-        authority = ClientAuthority(files["client"])
+        clients = _client_port_context(
+            settings.client, files["client"], policy, refusals["client"], enrollment
+        )
+        authority = ClientCaBundle(files["client"])
     if "peer" in files:
-        peers = _peers(settings.peer, files["peer"], policy, refusals["peer"], enrollment)
+        peers = _peer_contexts(settings.peer, files["peer"], policy, refusals["peer"], enrollment)
     store = partial(_store_authority, disk, datadir)
-    watched = [one for port in files for one in _watched(port, sides[port], files[port])]
-    upkeep = Upkeep(
-        CertificateDates(watched),
+    watched = [one for port in files for one in _watched_files(port, sides[port], files[port])]
+    renewal = CertificateRenewer(
+        ExpiryMonitor(watched),
         list(pairs.values()),
         bytes if authority is None else authority.pem,
         store,
         _periodic_work(clients, peers, enrollment),
     )
     try:
-        upkeep.store_authority()
+        renewal.store_ca_bundle()
     except DiskFull as error:  # it is retried while the server runs
         log.warning("`dqlite-py token` may name an outdated CA", extra={"reason": str(error)})
-    upkeep.dates.warn()
-    signing = _signing(config.authentication.jwt)
-    return Security(clients, authority, peers, joining_files(settings), upkeep, signing, enrollment)
+    renewal.expiry_monitor.log_problems()
+    signing = _load_signing_keys(config.authentication.jwt)
+    return ServerTls(
+        clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment
+    )
 
 
 def _periodic_work(
@@ -156,30 +167,30 @@ def _periodic_work(
 
     Enrollment requests run them too.
     """
-    contexts = [clients] if peers is None else [clients, peers.listening, peers.dialling]
-    work = [each.close_untrusted for each in contexts if isinstance(each, FollowingContext)]
+    contexts = [clients] if peers is None else [clients, peers.server_context, peers.client_context]
+    work = [each.close_untrusted for each in contexts if isinstance(each, ReloadingTlsContext)]
     if enrollment is None:
         return work
-    enrollment.refreshers = work
+    enrollment.refresh_callbacks = work
     return [*work, enrollment.end_audit_window]
 
 
-def _watched(port: str, side: TlsConfig, files: TlsFiles) -> list[Watched]:
+def _watched_files(port: str, side: TlsConfig, files: TlsFiles) -> list[WatchedTlsFile]:
     """Return the files of one port that have an expiry date."""
     every = (
-        Watched(port, SERVER, files.certificate),
-        Watched(port, CLIENT, side.client_cert_file),
-        Watched(port, AUTHORITY, files.authorities),
-        Watched(port, REVOCATIONS, files.revoked),
+        WatchedTlsFile(port, SERVER_CERT, files.certificate),
+        WatchedTlsFile(port, CLIENT_CERT, side.client_cert_file),
+        WatchedTlsFile(port, CA_CERT, files.ca_bundle),
+        WatchedTlsFile(port, CRL, files.revocation_lists),
     )
     return [file for file in every if file.path]
 
 
-def _clients(
+def _client_port_context(
     side: TlsConfig,
     files: TlsFiles,
     policy: TlsPolicy,
-    refusals: Refusals,
+    refusals: HandshakeMonitor,
     enrollment: EnrollmentService | None,
 ) -> ssl.SSLContext:
     return server_context(
@@ -187,38 +198,40 @@ def _clients(
         policy=policy,
         verify_clients=side.verifies_clients,
         alpn=CLIENT_ALPN,
-        refusals=refusals,
-        allowed=Allowed(hosts=side.allowed_hosts, refused_unit=WITNESS_UNIT),
+        monitor=refusals,
+        allowed=SubjectAllowlist(hosts=side.allowed_hosts, refused_unit=WITNESS_ORG_UNIT),
         responder=enrollment,
     )
 
 
-def _peers(
+def _peer_contexts(
     side: TlsConfig,
     files: TlsFiles,
     policy: TlsPolicy,
-    refusals: Refusals,
+    refusals: HandshakeMonitor,
     enrollment: EnrollmentService | None,
 ) -> NetworkTls:
     listening = server_context(
         files,
         policy=policy,
         verify_clients=side.verifies_clients,
-        refusals=refusals,
-        allowed=Allowed(side.allowed_names, side.allowed_hosts, refused_unit=USER_UNIT),
+        monitor=refusals,
+        allowed=SubjectAllowlist(
+            side.allowed_names, side.allowed_hosts, refused_unit=USER_ORG_UNIT
+        ),
         responder=enrollment,
     )
     dialling = client_context(
         _dialled_with(side, files),
         policy=policy,
         # No CA can verify the certificates that members generate for themselves (etcd behaviour).
-        verify_server=side.has_pair,
-        allowed=Allowed(side.allowed_names, side.allowed_hosts),
+        verify_server=side.has_key_pair,
+        allowed=SubjectAllowlist(side.allowed_names, side.allowed_hosts),
     )
     return NetworkTls(listening, dialling)
 
 
-def joining_files(settings: SecurityConfig) -> TlsFiles:
+def join_tls_files(settings: SecurityConfig) -> TlsFiles:
     """Return the certificate and the CAs that a joiner uses at a member's client port."""
     side = settings.client
     shown = TlsFiles(side.cert_file, side.key_file, side.trusted_ca_file)
@@ -228,11 +241,13 @@ def joining_files(settings: SecurityConfig) -> TlsFiles:
 def _dialled_with(side: TlsConfig, files: TlsFiles) -> TlsFiles:
     """Return the TLS files for outgoing connections, preferring the client certificate."""
     if not side.client_cert_file:
-        return TlsFiles(files.certificate, files.key, files.authorities)
-    return TlsFiles(side.client_cert_file, side.client_key_file, files.authorities)
+        return TlsFiles(files.certificate, files.key, files.ca_bundle)
+    return TlsFiles(side.client_cert_file, side.client_key_file, files.ca_bundle)
 
 
-def _own_pairs(config: ServerConfig, datadir: DataDir) -> dict[str, OwnPair]:
+def _self_signed_factories(
+    config: ServerConfig, datadir: DataDir
+) -> dict[str, SelfSignedPairFactory]:
     """Return a factory of self-signed key pairs for each port that uses auto TLS, by port name."""
     own, settings = config.member, config.security
     client_urls = (*own.listen_client_urls, *own.advertise_client_urls, *own.listen_metrics_urls)
@@ -243,54 +258,54 @@ def _own_pairs(config: ServerConfig, datadir: DataDir) -> dict[str, OwnPair]:
             ("client", settings.client, client_urls),
             ("peer", settings.peer, peer_urls),
         )
-        if side.auto and not side.has_pair
+        if side.auto_tls and not side.has_key_pair
     }
 
 
 def _ensure_pair(
-    folder: str, port: str, urls: Sequence[str], validity_years: int
+    directory: str, port: str, urls: Sequence[str], validity_years: int
 ) -> tuple[str, str]:
     # Imported late: only auto TLS needs `cryptography`.
-    from dqlite_py.system.tls.self_signed import ensure_pair, now_utc
+    from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
 
     endpoints = [Endpoint.parse("listen-urls", url) for url in urls]
-    hosts = [one.host for one in endpoints if one.host and not one.is_everywhere]
+    hosts = [one.host for one in endpoints if one.host and not one.is_wildcard]
     try:
-        return ensure_pair(
-            folder,
+        return ensure_key_pair(
+            directory,
             f"auto-{port}",
             [*hosts, "localhost"],
             validity_years=validity_years,
             now=now_utc(),
         )
     except OSError as error:
-        failure = disk_failure(folder, error)
-        pair = f"{folder}/auto-{port}.crt", f"{folder}/auto-{port}.key"
+        failure = classify_disk_error(directory, error)
+        pair = f"{directory}/auto-{port}.crt", f"{directory}/auto-{port}.key"
         if not isinstance(failure, DiskFull) or not all(map(os.path.exists, pair)):
             raise failure from error
         log.warning("a certificate cannot be renewed yet", extra={"reason": str(failure)})
         return pair
 
 
-def _files(side: TlsConfig, own: OwnPair | None) -> TlsFiles:
+def _files(side: TlsConfig, own: SelfSignedPairFactory | None) -> TlsFiles:
     """Return one port's TLS files: the self-signed pair of ``own``, or the configured pair."""
     certificate, key = (side.cert_file, side.key_file) if own is None else own()
     return TlsFiles(certificate, key, side.trusted_ca_file, side.crl_file)
 
 
-def _signing(settings: JwtConfig | None) -> SigningKeys | None:
+def _load_signing_keys(settings: JwtConfig | None) -> SigningKeys | None:
     """Load the keys that sign JSON web tokens; raise StartRefused if they are unusable."""
     if settings is None:
         return None
     # `cryptography` takes 9 MB of memory, which servers without such tokens should not spend.
-    from dqlite_py.auth.signed_tokens import KeyUnusable, signing_keys
+    from dqlite_py.auth.signed_tokens import InvalidSigningKey, load_signing_keys
 
     try:
         private, public = map(_content, (settings.private_key_file, settings.public_key_file))
-        return signing_keys(settings.sign_method, private, public)
+        return load_signing_keys(settings.sign_method, private, public)
     except OSError as error:
         reason = f"{error.filename}: {error.strerror}"
-    except KeyUnusable as error:
+    except InvalidSigningKey as error:
         reason = str(error)
     raise StartRefused(reason=f"--auth-token: {reason}")
 
@@ -304,7 +319,7 @@ def _content(path: str) -> bytes:
 
 def _store_authority(disk: Disk, datadir: DataDir, bundle: bytes) -> None:
     """Store the CA bundle for ``dqlite-py token``, or remove the file if the bundle is empty."""
-    path = datadir.authority_path
+    path = datadir.ca_bundle_path
     try:
         if bundle and disk.exists(path) and disk.read(path) == bundle:
             return
@@ -314,19 +329,19 @@ def _store_authority(disk: Disk, datadir: DataDir, bundle: bytes) -> None:
         elif disk.exists(path):
             disk.unlink(path)
     except OSError as error:
-        raise disk_failure(path, error) from error
+        raise classify_disk_error(path, error) from error
 
 
 def _policy(settings: SecurityConfig) -> TlsPolicy:
     newest = ssl.TLSVersion.MAXIMUM_SUPPORTED
     return TlsPolicy(
-        VERSIONS[settings.min_version],
-        VERSIONS[settings.max_version] if settings.max_version else newest,
+        TLS_VERSIONS[settings.min_version],
+        TLS_VERSIONS[settings.max_version] if settings.max_version else newest,
         settings.ciphers,
     )
 
 
-def without_effect(
+def ineffective_setting_warnings(
     security: SecurityConfig, client: Sequence[str], peer: Sequence[str]
 ) -> list[str]:
     """Return a warning for each TLS setting that has no effect, in the same cases as etcd.
@@ -338,12 +353,12 @@ def without_effect(
         (security.client, "client", "", client),
         (security.peer, "peer", "peer-", peer),
     ):
-        if side.auto and side.has_pair:
+        if side.auto_tls and side.has_key_pair:
             lines.append(f"ignoring {kind} auto TLS since certs given")
         for url in urls:
-            if Endpoint.parse("listen-urls", url).secure:
+            if Endpoint.parse("listen-urls", url).uses_tls:
                 continue
-            if side.has_pair:
+            if side.has_key_pair:
                 lines.append(
                     f"{url}: the scheme has no TLS while key and cert files are present; ignoring "
                     "key and cert files for this URL"

@@ -15,37 +15,43 @@ from dataclasses import replace
 from random import SystemRandom
 from typing import Final
 
-from dqlite_py.cluster.enrollment_service import MemberView
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.enrollment_service import RunningMemberInfo
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
 from dqlite_py.errors import CorruptFile, DqliteError, Fatal, StartRefused
 from dqlite_py.journal import token_file
 from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, DataDir
-from dqlite_py.journal.log_writer import StorageLimits
-from dqlite_py.metrics.catalogue import SERIES
-from dqlite_py.metrics.text import head, sample
+from dqlite_py.journal.log_writer import LogStorageLimits
+from dqlite_py.metrics.catalogue import METRIC_FAMILIES
+from dqlite_py.metrics.text import format_family_header, format_sample
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.witness import Outside, TailLimits, Witness, WitnessSettings, open_log
+from dqlite_py.replica.witness import (
+    Witness,
+    WitnessLogLimits,
+    WitnessSeams,
+    WitnessSettings,
+    open_witness_log,
+)
 from dqlite_py.seams import Disk
-from dqlite_py.server.kind import require_kind
-from dqlite_py.server.tls import Security, secure
+from dqlite_py.server.kind import require_datadir_kind
+from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.listening import BACKLOG, listen_at
+from dqlite_py.system.listening import LISTEN_BACKLOG, listen_at
 from dqlite_py.system.network import TcpNetwork
-from dqlite_py.system.threads import ThreadWorkers
+from dqlite_py.system.threads import ThreadWorkerFactory
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 log = logging.getLogger(__name__)
 
-RECENT_BYTES: Final = 256 << 10
-MESSAGE_BYTES: Final = 256 << 10
-MESSAGES_IN_FLIGHT: Final = 8
-ZEROED_BYTES: Final = 64 << 10  # zeroed at a time in the next log segment
-SIGN_CALL: Final = "cluster.sign-of-life"  # the same call as in ``cluster.admission``
-PUBLISH_AGAIN_S: Final = 5.0
-THREAD_JOIN_S: Final = 2.0
+LOG_CACHE_BYTES: Final = 256 << 10
+MAX_MESSAGE_BYTES: Final = 256 << 10
+MAX_MESSAGES_IN_FLIGHT: Final = 8
+PREALLOCATION_STEP_BYTES: Final = 64 << 10  # zeroed at a time in the next log segment
+PING_PEER_CALL: Final = "cluster.sign-of-life"  # the same call as in ``cluster.admission``
+ADDRESS_PUBLISH_RETRY_S: Final = 5.0
+THREAD_JOIN_TIMEOUT_S: Final = 2.0
 
 
 # --- the process ----------------------------------------------------------------------------------
@@ -57,12 +63,12 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
     """
     disk = OsDisk()
     datadir = DataDir.open(disk, config.member.data_dir)
-    workers = ThreadWorkers(asyncio.get_running_loop())
+    workers = ThreadWorkerFactory(asyncio.get_running_loop())
     try:
-        require_kind(datadir, witness=True)
-        security = secure(config, datadir, disk)
-        network = TcpNetwork(security.peers, reuse_port=config.serving.reuse_port)
-        outside = Outside(SystemClock(), workers, disk, network, SystemRandom())
+        require_datadir_kind(datadir, witness=True)
+        security = load_server_tls(config, datadir, disk)
+        network = TcpNetwork(security.peer_tls, reuse_port=config.serving.reuse_port)
+        outside = WitnessSeams(SystemClock(), workers, disk, network, SystemRandom())
         witness = await _open(config, datadir, outside, security)
         try:
             return await _serve(config, security, witness, stop, ready)
@@ -70,16 +76,18 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
             await witness.close()
     finally:
         workers.close()
-        await workers.ended(THREAD_JOIN_S)
+        await workers.wait_for_threads(THREAD_JOIN_TIMEOUT_S)
         datadir.close()
 
 
 async def _open(
-    config: ServerConfig, datadir: DataDir, outside: Outside, security: Security
+    config: ServerConfig, datadir: DataDir, outside: WitnessSeams, security: ServerTls
 ) -> Witness:
     raft, urls = config.raft, config.member.advertise_peer_urls
-    token, former = _secrets(outside.disk, datadir)
-    limits = StorageLimits(cache_bytes=RECENT_BYTES, step_bytes=ZEROED_BYTES)
+    token, former = _load_tokens(outside.disk, datadir)
+    limits = LogStorageLimits(
+        cache_bytes=LOG_CACHE_BYTES, zeroing_step_bytes=PREALLOCATION_STEP_BYTES
+    )
     settings = WitnessSettings(
         secret=token.key,
         listen_addresses=config.member.listen_peer_urls,
@@ -88,52 +96,52 @@ async def _open(
         limits=ReplicaLimits(
             tick_interval_s=raft.heartbeat_interval_ms / 1000,
             election_ticks=raft.election_ticks,
-            election_ticks_max=raft.election_ticks_max,
+            max_election_ticks=raft.max_election_ticks,
             pre_vote=raft.pre_vote,
             # Small limits, because all entries in flight are held in memory: those sent to a
             # lagging server, and those scanned at a start.
-            message_bytes_max=MESSAGE_BYTES,
-            appends_in_flight=MESSAGES_IN_FLIGHT,
-            applying_bytes_max=MESSAGE_BYTES,
+            max_message_bytes=MAX_MESSAGE_BYTES,
+            max_appends_in_flight=MAX_MESSAGES_IN_FLIGHT,
+            max_applying_bytes=MAX_MESSAGE_BYTES,
         ),
-        tail=TailLimits(log_bytes=config.join.witness_log_mib << 20),
+        log_limits=WitnessLogLimits(max_bytes=config.join.witness_log_mib << 20),
         storage_limits=limits,
-        product=PRODUCT_VERSION,
+        product_version=PRODUCT_VERSION,
         peer_urls=() if urls == DEFAULT_PEER_URLS else urls,
-        found_at=dict(config.join.initial_cluster),
+        extra_peer_urls=dict(config.join.initial_cluster),
     )
-    worker = outside.workers.serial("raft-log")
-    manifest, storage = await open_log(datadir, outside, limits, worker)
+    worker = outside.workers.create_worker("raft-log")
+    manifest, storage = await open_witness_log(datadir, outside, limits, worker)
     witness = Witness(datadir, outside, settings, worker, manifest, storage)
     if former is not None:
-        witness.transport.accept_too(former.key)
-        audit.write("token.rotate")
-    witness.calls.register(SIGN_CALL, _give_sign)
-    view = MemberView(
+        witness.transport.accept_former_secret(former.key)
+        audit.log_event("token.rotate")
+    witness.calls.register(PING_PEER_CALL, _handle_ping)
+    view = RunningMemberInfo(
         witness.cluster_id, witness.member_id, lambda: witness.history.latest.catalog.members
     )
     security.serve_enrollment(replace(token, former=former), view)
     return witness
 
 
-async def _give_sign(_payload: bytes) -> bytes:
+async def _handle_ping(_payload: bytes) -> bytes:
     """Reply to the leader's liveness check."""
     return b""
 
 
-def _secrets(disk: Disk, datadir: DataDir) -> tuple[Token, Token | None]:
+def _load_tokens(disk: Disk, datadir: DataDir) -> tuple[ClusterToken, ClusterToken | None]:
     """Return the cluster token, and the former token if a rotation is in progress."""
     text = datadir.load_token()
     if text is None:
         raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
     path = f"{datadir.path}/{FORMER_TOKEN_FILE}"
     former = token_file.decode(path, disk.read(path)) if disk.exists(path) else None
-    return Token.parse(text), None if former is None else Token.parse(former)
+    return ClusterToken.parse(text), None if former is None else ClusterToken.parse(former)
 
 
 async def _serve(
     config: ServerConfig,
-    security: Security,
+    security: ServerTls,
     witness: Witness,
     stop: asyncio.Event,
     ready: Callable[[], None],
@@ -143,9 +151,9 @@ async def _serve(
             listening = asyncio.Event()
             background = [
                 tasks.create_task(witness.run(listening.set)),
-                tasks.create_task(security.upkeep.run()),
+                tasks.create_task(security.renewal.run()),
                 tasks.create_task(_become_ready(witness, ready)),
-                tasks.create_task(Pages(witness).serve(config, security)),
+                tasks.create_task(WitnessHealthServer(witness).serve(config, security)),
             ]
             ends = [asyncio.ensure_future(each.wait()) for each in (stop, witness.removed)]
             try:
@@ -174,35 +182,35 @@ async def _become_ready(witness: Witness, ready: Callable[[], None]) -> None:
     ready()
     while True:
         try:
-            if await witness.addresses.publish():
+            if await witness.peer_url_publisher.publish():
                 return
         except Fatal:
             raise
         except DqliteError as error:
             log.debug("addresses not published yet", extra={"reason": str(error)})
-        await asyncio.sleep(PUBLISH_AGAIN_S)
+        await asyncio.sleep(ADDRESS_PUBLISH_RETRY_S)
 
 
 # --- health and metrics pages ---------------------------------------------------------------------
-REQUEST_BYTES: Final = 8 << 10
-REQUEST_S: Final = 5.0
-CONNECTIONS_MAX: Final = 16
-JSON: Final = "application/json"
-TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
-COVER: Final = {
+MAX_REQUEST_BYTES: Final = 8 << 10
+REQUEST_TIMEOUT_S: Final = 5.0
+MAX_CONNECTIONS: Final = 16
+JSON_CONTENT_TYPE: Final = "application/json"
+TEXT_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+HEALTH_REASON_BY_COVERAGE: Final = {
     True: "",
     False: "a server lacks more than this witness keeps: do not stop the other one",
     None: "a server has not told what it has, and may lack more than this witness keeps: see that "
     "both run, and do not stop the one that leads before the other has caught up",
 }
 
-NO_PAGE: Final = (
+ROOT_PAGE_TEXT: Final = (
     "This is a witness. The status page is on a server's port for metrics. Here are /health, "
     "/livez, /readyz, /metrics and /version.\n"
 )
 
 
-class Pages:
+class WitnessHealthServer:
     """A minimal HTTP server for a witness's /health, /livez, /readyz, /metrics and /version.
 
     It serves one request per connection and never reads a body. The regular HTTP server would add a
@@ -211,9 +219,9 @@ class Pages:
 
     def __init__(self, witness: Witness) -> None:
         self._witness = witness
-        self._open = 0
+        self._connection_count = 0
 
-    async def serve(self, config: ServerConfig, security: Security) -> None:
+    async def serve(self, config: ServerConfig, security: ServerTls) -> None:
         """Serve until cancelled. Raises StartRefused if a configured address is in use."""
         own, servers = config.member, []
         try:
@@ -223,16 +231,20 @@ class Pages:
                     sockets = await listen_at(endpoint.host, endpoint.port)
                 except OSError as error:
                     reason = f"cannot listen at {url}: {error.strerror}"
-                    if own.metrics_must_listen:
+                    if own.metrics_port_required:
                         raise StartRefused(
                             reason=f"{reason}; choose another --listen-metrics-urls"
                         ) from None
                     log.warning("no metrics port", extra={"reason": reason})
                     continue
-                for one in sockets:
-                    tls = security.clients if endpoint.secure else None
+                for sock in sockets:
+                    tls = security.client_context if endpoint.uses_tls else None
                     server = await asyncio.start_server(
-                        self._answer, sock=one, limit=REQUEST_BYTES, backlog=BACKLOG, ssl=tls
+                        self._handle_connection,
+                        sock=sock,
+                        limit=MAX_REQUEST_BYTES,
+                        backlog=LISTEN_BACKLOG,
+                        ssl=tls,
                     )
                     servers.append(server)
             await asyncio.get_running_loop().create_future()
@@ -240,25 +252,31 @@ class Pages:
             for server in servers:
                 server.close()
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open += 1
+    async def _handle_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._connection_count += 1
         try:
             with suppress(OSError, TimeoutError, EOFError, asyncio.LimitOverrunError, ValueError):
-                if self._open <= CONNECTIONS_MAX:
-                    async with asyncio.timeout(REQUEST_S):
+                if self._connection_count <= MAX_CONNECTIONS:
+                    async with asyncio.timeout(REQUEST_TIMEOUT_S):
                         request = await reader.readuntil(b"\r\n\r\n")
                         line = request.partition(b"\r\n")[0].decode("latin-1")
                         method, target, _version = line.split(" ")
                         writer.write(self._response(method, target.partition("?")[0]))
                         await writer.drain()
         finally:
-            self._open -= 1
+            self._connection_count -= 1
             writer.close()
 
     def _response(self, method: str, path: str) -> bytes:
-        status, kind, body = self.page(path)
+        status, kind, body = self.render_page(path)
         if method not in ("GET", "HEAD"):
-            status, kind, body = "405 Method Not Allowed", TEXT, "GET is all that is served here\n"
+            status, kind, body = (
+                "405 Method Not Allowed",
+                TEXT_CONTENT_TYPE,
+                "GET is all that is served here\n",
+            )
         content = body.encode()
         header = (
             f"HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {len(content)}\r\n"
@@ -266,37 +284,45 @@ class Pages:
         )
         return header.encode() + (b"" if method == "HEAD" else content)
 
-    def page(self, path: str) -> tuple[str, str, str]:
+    def render_page(self, path: str) -> tuple[str, str, str]:
         """Return the HTTP status, content type and body of the page at ``path``."""
         witness = self._witness
         if path == "/metrics":
-            return "200 OK", TEXT, "".join(self._metrics())
+            return "200 OK", TEXT_CONTENT_TYPE, "".join(self._metrics())
         if path == "/version":
-            return "200 OK", JSON, json.dumps({"etcdserver": SERVER_VERSION, "witness": True})
+            return (
+                "200 OK",
+                JSON_CONTENT_TYPE,
+                json.dumps({"etcdserver": SERVER_VERSION, "witness": True}),
+            )
         if path == "/livez":
-            return "200 OK", TEXT, "ok\n"
+            return "200 OK", TEXT_CONTENT_TYPE, "ok\n"
         if path == "/":
-            return "200 OK", TEXT, NO_PAGE
+            return "200 OK", TEXT_CONTENT_TYPE, ROOT_PAGE_TEXT
         if path not in ("/health", "/readyz"):
-            return "404 Not Found", TEXT, "404 page not found\n"
-        votes = witness.is_voter and witness.raw.leader_id
+            return "404 Not Found", TEXT_CONTENT_TYPE, "404 page not found\n"
+        votes = witness.is_voter and witness.raft.leader_id
         reason = "" if votes else "RAFT NO LEADER" if witness.is_voter else "it does not vote yet"
         status = "200 OK" if votes else "503 Service Unavailable"
         if path == "/readyz":
-            return status, TEXT, f"{reason or 'ok'}\n"
+            return status, TEXT_CONTENT_TYPE, f"{reason or 'ok'}\n"
         if votes:
-            reason = COVER[witness.covers_all]
-        return status, JSON, json.dumps({"health": str(bool(votes)).lower(), "reason": reason})
+            reason = HEALTH_REASON_BY_COVERAGE[witness.covers_servers]
+        return (
+            status,
+            JSON_CONTENT_TYPE,
+            json.dumps({"health": str(bool(votes)).lower(), "reason": reason}),
+        )
 
     def _metrics(self) -> Iterator[str]:
-        witness, raw = self._witness, self._witness.raw
-        space = witness.disk_space()
+        witness, raw = self._witness, self._witness.raft
+        space = witness.space_report()
         for name, value in (
             ("etcd_server_has_leader", bool(raw.leader_id)),
             ("etcd_server_is_leader", witness.is_leader),
             ("etcd_server_is_learner", raw.is_learner),
             ("etcd_server_proposals_committed_total", raw.commit),
-            ("dqlite_witness_covers_servers", witness.covers_all),
+            ("dqlite_witness_covers_servers", witness.covers_servers),
             ("dqlite_witness_log_entries", raw.last_index - witness.log_start),
             ("dqlite_disk_free_bytes", space.free_bytes),
             ("dqlite_disk_size_bytes", space.capacity_bytes),
@@ -306,5 +332,7 @@ class Pages:
         ):
             if value is None:
                 continue  # not known yet
-            series = SERIES[name]
-            yield head(name, series.kind, series.documentation) + sample(name, (), value)
+            series = METRIC_FAMILIES[name]
+            yield format_family_header(name, series.kind, series.help_text) + format_sample(
+                name, (), value
+            )

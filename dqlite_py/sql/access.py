@@ -11,79 +11,83 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from dqlite_py.auth.book import AuthBook
-from dqlite_py.auth.grants import Grant
+from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.grants import RevocableGrant
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
 
-PREFIX = b"dqlite/sql/"
-INDEX_BYTES = 8  # of the applied index that precedes the leader's response to a write
-PROBE = "SELECT 1"  # every released driver sends it to connect and to learn the version
+AUTH_KEY_PREFIX = b"dqlite/sql/"
+APPLIED_INDEX_BYTES = 8  # of the applied index that precedes the leader's response to a write
+CONNECTION_PROBE_SQL = (
+    "SELECT 1"  # every released driver sends it to connect and to learn the version
+)
 
 
-def require_read(state: AuthState, caller: Caller | None, database: str) -> None:
+def require_read_permission(state: AuthState, caller: Caller | None, database: str) -> None:
     """Check that the caller may read the database.
 
     Raises UserEmpty, AuthOldRevision or PermissionDenied.
     """
-    state.require_read(caller, PREFIX + database.encode(), b"")
+    state.require_read(caller, AUTH_KEY_PREFIX + database.encode(), b"")
 
 
 def may_read(state: AuthState, caller: Caller | None, database: str) -> bool:
     """Return whether the caller may read the database. Write-only users receive no rows."""
     try:
-        require_read(state, caller, database)
+        require_read_permission(state, caller, database)
     except PermissionDenied:
         return False
     return True
 
 
-def require_write(state: AuthState, caller: Caller | None, database: str) -> None:
+def require_write_permission(state: AuthState, caller: Caller | None, database: str) -> None:
     """Check that the caller may write the database, which includes changing its schema.
 
     Raises the same errors as ``require_read_permission``.
     """
-    state.require_write(caller, PREFIX + database.encode(), b"")
+    state.require_write(caller, AUTH_KEY_PREFIX + database.encode(), b"")
 
 
-def require_query(state: AuthState, caller: Caller | None, request: pb.QueryRequest) -> None:
+def require_query_permission(
+    state: AuthState, caller: Caller | None, request: pb.QueryRequest
+) -> None:
     """Check that the caller may run a query. A write-only user may run only the connection probe.
 
     The probe reads no table. It reveals only the database's version, which every write returns too.
     """
-    is_probe = request.statement.sql == PROBE and not request.more
+    is_probe = request.statement.sql == CONNECTION_PROBE_SQL and not request.more
     if is_probe and not may_read(state, caller, request.database):
-        require_write(state, caller, request.database)
+        require_write_permission(state, caller, request.database)
     else:
-        require_read(state, caller, request.database)
+        require_read_permission(state, caller, request.database)
 
 
-def write_grant(
-    book: AuthBook, caller: Caller | None, database: str, on_revoked: Callable[[], None]
-) -> Grant:
+def create_write_grant(
+    auth_cache: AuthCache, caller: Caller | None, database: str, on_revoked: Callable[[], None]
+) -> RevocableGrant:
     """Return a grant that calls ``on_revoked`` if the caller loses the permissions for a write.
 
     The write must have been authorized just before. If the caller may also read the database,
     losing the read permission revokes the grant too.
     """
-    reads = may_read(book.state, caller, database)
+    reads = may_read(auth_cache.state, caller, database)
 
     def require(state: AuthState, current: Caller | None) -> None:
-        require_write(state, current, database)
+        require_write_permission(state, current, database)
         if reads:
-            require_read(state, current, database)
+            require_read_permission(state, current, database)
 
-    return Grant(book, caller, require, on_revoked)
+    return RevocableGrant(auth_cache, caller, require, on_revoked)
 
 
-def packed_caller(packed: Any) -> Caller | None:
+def unpack_caller(packed: Any) -> Caller | None:
     """Decode the caller's identity from a request that another member has forwarded."""
     return None if packed is None else Caller(str(packed[0]), int(packed[1]))
 
 
-async def own_write_applied(replica: ReplicaPort, index: int, timeout_s: float) -> None:
+async def wait_for_own_write(replica: ReplicaPort, index: int, timeout_s: float) -> None:
     """Wait until this member has applied entry ``index``, so that a client can read its own write.
 
     This holds even for local reads. After ``timeout_s`` the function returns without an error: the
@@ -98,7 +102,7 @@ async def own_write_applied(replica: ReplicaPort, index: int, timeout_s: float) 
         return
 
 
-class Freshness:
+class ReadFreshness:
     """Read barriers for one member, with a record of when the last successful one started.
 
     A read with bounded staleness needs no barrier of its own if the last one is recent enough.
@@ -107,15 +111,15 @@ class Freshness:
     def __init__(self, replica: ReplicaPort, now_s: Callable[[], float]) -> None:
         self._replica = replica
         self._now_s = now_s
-        self._as_of_s = -math.inf  # writes acknowledged before this time are visible here
+        self._last_barrier_s = -math.inf  # writes acknowledged before this time are visible here
 
-    async def newest(self) -> None:
+    async def wait_linearizable(self) -> None:
         """Wait until this member has applied every write that was acknowledged before the call."""
-        asked_s = self._now_s()
-        await self._replica.barrier()
-        self._as_of_s = max(self._as_of_s, asked_s)
+        started_s = self._now_s()
+        await self._replica.read_barrier()
+        self._last_barrier_s = max(self._last_barrier_s, started_s)
 
-    async def behind_at_most(self, staleness_s: float) -> None:
+    async def wait_bounded_staleness(self, staleness_s: float) -> None:
         """Wait until this member has applied every write acknowledged over ``staleness_s`` ago."""
-        if self._now_s() - self._as_of_s > staleness_s:
-            await self.newest()
+        if self._now_s() - self._last_barrier_s > staleness_s:
+            await self.wait_linearizable()

@@ -11,23 +11,23 @@ from typing import Final
 
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import TooManyRequests
-from dqlite_py.loop.askers import ASKER, UNIDENTIFIED, Client
+from dqlite_py.loop.askers import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant
 
-REQUESTS_BYTES = 48 << 20
+MAX_REQUESTS_BYTES = 48 << 20
 REQUEST_OVERHEAD_BYTES: Final = 16 << 10
 """The memory charged for each request in addition to its size.
 
 It also limits the requests that a member forwards to the leader to 3,072, which leaves a quarter of
 the peer transport's concurrent calls to etcd's writes.
 """
-WRITE_RESULTS_BYTES = 32 << 20  # results of writes that wait for their commit
-BUFFERED_ROWS_BYTES = 16 << 20  # further rows are spooled to files
-UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
+MAX_WRITE_RESULTS_BYTES = 32 << 20  # results of writes that wait for their commit
+MAX_BUFFERED_ROWS_BYTES = 16 << 20  # further rows are spooled to files
+MAX_UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
 SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the request's overhead
 MAX_FEEDS = 4096
-_UNASSIGNED: Final = (None, UNIDENTIFIED)
+_UNASSIGNED: Final = (None, UNIDENTIFIED_TENANT)
 STREAMS_BUDGET_S: Final = 0.0005  # per event loop iteration, for sending rows and changes
 
 
@@ -36,14 +36,14 @@ def tenant_of(caller: Caller | None, database: str) -> Tenant:
     return Tenant(caller.name if caller else "", database)
 
 
-def mark_connection(caller: Caller | None, database: str) -> None:
+def mark_sql_connection(caller: Caller | None, database: str) -> None:
     """Assign the current client connection to an SQL tenant, so that it yields to etcd clients."""
-    client = ASKER.get()
-    if isinstance(client, Client) and client.tenant in _UNASSIGNED:
+    client = CURRENT_CLIENT.get()
+    if isinstance(client, ClientState) and client.tenant in _UNASSIGNED:
         client.set_tenant(tenant_of(caller, database).name)
 
 
-class Ticket:
+class AdmissionTicket:
     """An admitted request's share of a quota. Release it with ``with`` or ``close``.
 
     Event loop only.
@@ -56,7 +56,7 @@ class Ticket:
 
         Raises TooManyRequests if the tenant's share is used up.
         """
-        quota.take(tenant, amount)
+        quota.acquire_or_raise(tenant, amount)
         self._quota, self.tenant, self._amount = quota, tenant, amount
 
     def __enter__(self) -> Tenant:
@@ -69,7 +69,7 @@ class Ticket:
         """Release the request's share; further calls do nothing."""
         amount, self._amount = self._amount, 0
         if amount:
-            self._quota.give_back(self.tenant, amount)
+            self._quota.release(self.tenant, amount)
 
 
 class ResultMemory:
@@ -86,23 +86,23 @@ class ResultMemory:
         self._held_bytes = self._charged_bytes = 0
         self._is_closed = False
 
-    def try_add(self, size_bytes: int) -> bool:
+    def try_reserve(self, size_bytes: int) -> bool:
         """Reserve more memory; return False if the tenant has used up its share."""
         with self._lock:
             held_bytes = self._held_bytes + size_bytes
             due_bytes = held_bytes - SMALL_RESULT_BYTES - self._charged_bytes
             if due_bytes > 0:
-                if self._is_closed or not self._quota.try_take(self._tenant, due_bytes):
+                if self._is_closed or not self._quota.try_acquire(self._tenant, due_bytes):
                     return False
                 self._charged_bytes += due_bytes
             self._held_bytes = held_bytes
             return True
 
-    def require(self, size_bytes: int) -> None:
+    def reserve_or_raise(self, size_bytes: int) -> None:
         """Reserve memory for the request's only result. Raises TooManyRequests if none is free."""
         if size_bytes > SMALL_RESULT_BYTES:
             self.release_all()  # a batch may run a request again
-            if not self.try_add(size_bytes):
+            if not self.try_reserve(size_bytes):
                 raise TooManyRequests
 
     def release(self, size_bytes: int) -> None:
@@ -112,7 +112,7 @@ class ResultMemory:
             freed_bytes = self._charged_bytes - max(0, self._held_bytes - SMALL_RESULT_BYTES)
             if freed_bytes:
                 self._charged_bytes -= freed_bytes
-                self._quota.give_back(self._tenant, freed_bytes)
+                self._quota.release(self._tenant, freed_bytes)
 
     def release_all(self) -> None:
         """Release all reserved memory."""
@@ -126,31 +126,31 @@ class ResultMemory:
             self.release_all()
 
 
-class Admission:
+class SqlAdmission:
     """The quotas for the SQL requests, results and change feeds of one member. Event loop only."""
 
     def __init__(self) -> None:
-        self.requests = FairQuota(REQUESTS_BYTES)
-        self.feeds = FairQuota(MAX_FEEDS)
-        self.write_results = FairQuota(WRITE_RESULTS_BYTES)
-        self.buffered_rows = FairQuota(BUFFERED_ROWS_BYTES)
-        self.unspooled_rows = FairQuota(UNSPOOLED_ROWS_BYTES)
-        self.streams = LoopShare(STREAMS_BUDGET_S)
+        self.request_quota = FairQuota(MAX_REQUESTS_BYTES)
+        self.feed_quota = FairQuota(MAX_FEEDS)
+        self.write_result_quota = FairQuota(MAX_WRITE_RESULTS_BYTES)
+        self.buffered_row_quota = FairQuota(MAX_BUFFERED_ROWS_BYTES)
+        self.unspooled_row_quota = FairQuota(MAX_UNSPOOLED_ROWS_BYTES)
+        self.stream_time_share = LoopShare(STREAMS_BUDGET_S)
         self._lock = threading.Lock()
 
-    def admit(self, caller: Caller | None, database: str, size_bytes: int) -> Ticket:
+    def admit(self, caller: Caller | None, database: str, size_bytes: int) -> AdmissionTicket:
         """Admit a request of this size. Raises TooManyRequests, which clients may retry."""
         amount = size_bytes + REQUEST_OVERHEAD_BYTES
-        return Ticket(self.requests, tenant_of(caller, database), amount)
+        return AdmissionTicket(self.request_quota, tenant_of(caller, database), amount)
 
-    def admit_feed(self, caller: Caller | None, database: str) -> Ticket:
+    def admit_feed(self, caller: Caller | None, database: str) -> AdmissionTicket:
         """Admit a change feed. Raises TooManyRequests if the tenant has too many open feeds."""
-        return Ticket(self.feeds, tenant_of(caller, database), 1)
+        return AdmissionTicket(self.feed_quota, tenant_of(caller, database), 1)
 
     def memory_for_write(self, tenant: Tenant) -> ResultMemory:
         """Return the account for the result of one write; the caller closes it."""
-        return ResultMemory(self.write_results, self._lock, tenant)
+        return ResultMemory(self.write_result_quota, self._lock, tenant)
 
     def memory_for_rows(self, tenant: Tenant) -> ResultMemory:
         """Return the account for the buffered rows of one query; the caller closes it."""
-        return ResultMemory(self.buffered_rows, self._lock, tenant)
+        return ResultMemory(self.buffered_row_quota, self._lock, tenant)

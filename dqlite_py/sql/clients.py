@@ -16,15 +16,15 @@ import msgpack
 from dqlite_py.errors import DqliteError, PeerUnreachable
 from dqlite_py.replica.contract import ReplicaPort
 
-PRESENT: Final = "sql.present"
-LOOK_S: Final = 0.25
-LOST_S: Final = 1.0  # the clients of a member unreachable this long count as gone
-_ANSWER_S: Final = 1.0
+LIVENESS_CALL: Final = "sql.present"
+POLL_INTERVAL_S: Final = 0.25
+MEMBER_LOST_AFTER_S: Final = 1.0  # the clients of a member unreachable this long count as gone
+_CALL_TIMEOUT_S: Final = 1.0
 _RANDOM_BYTES: Final = 16  # IDs from older members have only this part
 _MEMBER_BYTES: Final = 8
 
 
-class Clients:
+class ClientLiveness:
     """A registry of the transactions whose clients are connected to this member.
 
     The leader queries the registries of the other members through ``find_disconnected``.
@@ -34,54 +34,62 @@ class Clients:
         """``new_id(n)`` returns ``n`` random bytes."""
         self._replica = replica
         self._new_id = new_id
-        self._here: set[bytes] = set()
-        replica.register_call(PRESENT, self._answer)
+        self._connected: set[bytes] = set()
+        replica.register_call(LIVENESS_CALL, self._serve_liveness)
 
-    def number(self) -> bytes:
+    def new_transaction_id(self) -> bytes:
         """Return a new transaction ID, which includes the ID of this member."""
         member_id = self._replica.member_id.to_bytes(_MEMBER_BYTES, "big")
         return self._new_id(_RANDOM_BYTES) + member_id
 
-    def set_present(self, number: bytes, present: bool) -> None:
+    def set_connected(self, transaction_id: bytes, is_connected: bool) -> None:
         """Record whether a transaction's client is waiting for a response or may send more
         requests.
         """
-        (self._here.add if present else self._here.discard)(number)
+        (self._connected.add if is_connected else self._connected.discard)(transaction_id)
 
-    async def _answer(self, payload: bytes) -> bytes:
-        packed: bytes = msgpack.packb([one in self._here for one in msgpack.unpackb(payload)])
+    async def _serve_liveness(self, payload: bytes) -> bytes:
+        packed: bytes = msgpack.packb([one in self._connected for one in msgpack.unpackb(payload)])
         return packed
 
-    def member_of(self, number: bytes) -> int:
+    def member_of(self, transaction_id: bytes) -> int:
         """Return the member that a transaction came through, or 0 if this one or unknown."""
-        member_id = int.from_bytes(number[_RANDOM_BYTES:], "big")
+        member_id = int.from_bytes(transaction_id[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id
 
-    async def left(self, member_id: int, numbers: Sequence[bytes]) -> list[bytes]:
+    async def find_disconnected(
+        self, member_id: int, transaction_ids: Sequence[bytes]
+    ) -> list[bytes]:
         """Return those of a member's transactions whose clients are known to have disconnected."""
-        payload = msgpack.packb(numbers)
-        for _ in range(round(LOST_S / LOOK_S)):
+        payload = msgpack.packb(transaction_ids)
+        for _ in range(round(MEMBER_LOST_AFTER_S / POLL_INTERVAL_S)):
             try:
-                answer = await self._replica.call_member(member_id, PRESENT, payload, _ANSWER_S)
+                response = await self._replica.call_member(
+                    member_id, LIVENESS_CALL, payload, _CALL_TIMEOUT_S
+                )
             except PeerUnreachable:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
             except DqliteError:
                 return []  # a timeout or a broken connection: the next poll retries
             else:
-                there = msgpack.unpackb(answer)
-                return [one for one, is_there in zip(numbers, there, strict=True) if not is_there]
-        return list(numbers)
+                connected = msgpack.unpackb(response)
+                return [
+                    transaction_id
+                    for transaction_id, is_connected in zip(transaction_ids, connected, strict=True)
+                    if not is_connected
+                ]
+        return list(transaction_ids)
 
 
-class Looking:
+class PollWhileWaiting:
     """A context manager that calls ``poll`` periodically while any of its blocks is still waiting.
 
     Most blocks finish before the first poll is due, and there are thousands per second, so all of
     them share one timer. Event loop only.
     """
 
-    def __init__(self, look: Callable[[], Awaitable[None]]) -> None:
-        self._look = look
+    def __init__(self, poll: Callable[[], Awaitable[None]]) -> None:
+        self._poll = poll
         self._waiting = 0
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
@@ -90,7 +98,9 @@ class Looking:
         """Register a waiter, and start the timer if it is not running."""
         self._waiting += 1
         if self._timer is None and self._task is None:
-            self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._begin)
+            self._timer = asyncio.get_running_loop().call_later(
+                POLL_INTERVAL_S, self._start_polling
+            )
 
     def __exit__(self, *_: object) -> None:
         """Unregister a waiter. The last one stops the polling and raises its exception, if any."""
@@ -100,12 +110,12 @@ class Looking:
             if not task.cancel():
                 task.result()
 
-    def _begin(self) -> None:
+    def _start_polling(self) -> None:
         self._timer = None
         if self._waiting:
-            self._task = asyncio.get_running_loop().create_task(self._looks())
+            self._task = asyncio.get_running_loop().create_task(self._poll_forever())
 
-    async def _looks(self) -> None:
+    async def _poll_forever(self) -> None:
         while True:
-            await self._look()
-            await asyncio.sleep(LOOK_S)
+            await self._poll()
+            await asyncio.sleep(POLL_INTERVAL_S)

@@ -19,25 +19,25 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from dqlite_py import sqltext
-from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.book import AuthCache
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
 from dqlite_py.loop.tenants import charged_to
 from dqlite_py.records import dataclass
-from dqlite_py.replica.contract import Session
-from dqlite_py.replica.directory import Directory
+from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.directory import UserDatabases
 from dqlite_py.replica.replica import Replica
-from dqlite_py.sql.access import require_read
-from dqlite_py.sql.admission import Admission, Ticket, mark_connection
+from dqlite_py.sql.access import require_read_permission
+from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission, mark_sql_connection
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sqlite import change_log
-from dqlite_py.sqlite.change_log import Piece
+from dqlite_py.sqlite.change_log import ChangeChunk
 
-READ_BYTES: Final = 64 << 10  # per read, unless a single chunk is larger
+MAX_READ_BYTES: Final = 64 << 10  # per read, unless a single chunk is larger
 _READ_COST_S: Final = 0.0001  # estimated event loop time per read
-_HALFWAY: Final = "m"  # marks a position inside a transaction
+_MID_TRANSACTION_SUFFIX: Final = "m"  # marks a position inside a transaction
 _DIGITS: Final = 16  # hexadecimal digits of a position
-SILENT_S: Final = 10.0  # also the interval of staleness checks
+HEARTBEAT_INTERVAL_S: Final = 10.0  # also the interval of staleness checks
 # How many election timeouts a member without a leader waits before it ends a feed. A new feed
 # fails soon, so that its client has time for the other servers. An open one outlasts a failover.
 _OPENING_ELECTION_TIMEOUTS: Final = 1
@@ -62,7 +62,7 @@ class NotKept(RequestRefused):
 
 
 @dataclass(slots=True)
-class Event:
+class FeedEvent:
     """A committed transaction in a change feed, or a part of one if ``more`` is true.
 
     ``changes`` is None in a heartbeat, and empty in a part that only ends a transaction. A feed
@@ -74,53 +74,55 @@ class Event:
     more: bool = False
 
 
-class Feeds:
+class ChangeFeeds:
     """The change feeds that one member serves to its clients. Event loop only."""
 
-    def __init__(self, replica: Replica, book: AuthBook, admission: Admission) -> None:
+    def __init__(self, replica: Replica, auth_cache: AuthCache, admission: SqlAdmission) -> None:
         self.admission = admission
         self.replica = replica
-        self.book = book
-        self.are_over = False
+        self.auth_cache = auth_cache
+        self.is_stopped = False
         self._prefix = f"{replica.cluster_id & 0xFFFFFFFF:08x}-"
 
-    def position(self, number: int, *, halfway: bool = False) -> str:
+    def format_position(self, number: int, *, mid_transaction: bool = False) -> str:
         """Format a change log position for clients. Positions of one cluster sort as strings."""
-        return f"{self._prefix}{number:0{_DIGITS}x}{_HALFWAY if halfway else ''}"
+        return f"{self._prefix}{number:0{_DIGITS}x}{_MID_TRANSACTION_SUFFIX if mid_transaction else ''}"
 
-    def number(self, position: str) -> tuple[int, bool]:
+    def parse_position(self, position: str) -> tuple[int, bool]:
         """Return the number in a position string, and whether it lies inside a transaction.
 
         Raises UnknownPosition if the string is malformed or comes from another cluster.
         """
-        digits = position.removeprefix(self._prefix).removesuffix(_HALFWAY)
+        digits = position.removeprefix(self._prefix).removesuffix(_MID_TRANSACTION_SUFFIX)
         if len(digits) != _DIGITS or set(digits) - set(hexdigits):
             raise UnknownPosition
-        return int(digits, 16), position.endswith(_HALFWAY)
+        return int(digits, 16), position.endswith(_MID_TRANSACTION_SUFFIX)
 
     def stop(self) -> None:
         """End all feeds with ServerStopped, so that their clients resume on another member."""
-        self.are_over = True
+        self.is_stopped = True
         databases = self.replica.databases
-        for database in databases.listed():
-            _machine(databases, database.name).tell_change()
+        for database in databases.list_databases():
+            _machine(databases, database.name).notify_change()
 
-    def follow(self, database: str, tables: Collection[str], since: str) -> Follower:
+    def open_reader(self, database: str, tables: Collection[str], since: str) -> FeedReader:
         """Return a new ``FeedReader`` for the database. The caller must close it."""
-        return Follower(self, database, tables, since)
+        return FeedReader(self, database, tables, since)
 
 
-class _Place(NamedTuple):
+class _FeedPosition(NamedTuple):
     """The point in the change log up to which a feed has been read."""
 
     number: int
-    is_halfway: bool = False  # the client has only a part of a transaction
+    is_mid_transaction: bool = False  # the client has only a part of a transaction
 
 
-class Follower:
+class FeedReader:
     """The server-side cursor of one client's change feed. It returns events in batches."""
 
-    def __init__(self, feeds: Feeds, database: str, tables: Collection[str], since: str) -> None:
+    def __init__(
+        self, feeds: ChangeFeeds, database: str, tables: Collection[str], since: str
+    ) -> None:
         """Follow ``tables`` (all if empty) from position ``since`` (the newest if empty).
 
         Raises UnknownPosition.
@@ -128,10 +130,12 @@ class Follower:
         self._feeds = feeds
         self._database = database
         self._tables = frozenset(name.lower() for name in tables)
-        self._place = _Place(*feeds.number(since)) if since else None
-        self._seen = 0  # the database's newest log index before the last read
+        self._position = _FeedPosition(*feeds.parse_position(since)) if since else None
+        self._seen_index = 0  # the database's newest log index before the last read
         self._has_caught_up = False
-        self._ticket: Ticket | None = None  # taken at the first read, when the user is known
+        self._ticket: AdmissionTicket | None = (
+            None  # taken at the first read, when the user is known
+        )
 
     def close(self) -> None:
         """Release this reader's share of the member's quota of feeds."""
@@ -148,12 +152,12 @@ class Follower:
         timeout_s = None if replica.leader_id else timeouts * replica.election_timeout_s
         try:
             async with asyncio.timeout(timeout_s):
-                await replica.barrier()  # the barrier itself applies the request timeout
+                await replica.read_barrier()  # the barrier itself applies the request timeout
         except TimeoutError:
             raise NoLeader from None
         self._has_caught_up = True
 
-    async def read(self, caller: Caller | None) -> list[Event]:
+    async def read(self, caller: Caller | None) -> list[FeedEvent]:
         """Return the next events, or an empty list if this member has none for this reader.
 
         After an error the call may be repeated without missing an event. Raises DatabaseNotFound,
@@ -164,59 +168,68 @@ class Follower:
         if not self._has_caught_up:
             await self.catch_up()
         if self._ticket is None:
-            mark_connection(caller, name)
+            mark_sql_connection(caller, name)
             self._ticket = feeds.admission.admit_feed(caller, name)
         tenant = self._ticket.tenant
         while True:
             # One commit wakes all feeds of its database.
-            await feeds.admission.streams.admit(tenant.name, _READ_COST_S)
-            if feeds.are_over:
+            await feeds.admission.stream_time_share.admit(tenant.name, _READ_COST_S)
+            if feeds.is_stopped:
                 raise ServerStopped
-            require_read(await feeds.book.known(), caller, name)
+            require_read_permission(await feeds.auth_cache.committed_state(), caller, name)
             with charged_to(tenant):
                 events, reached, last = await self._read()
             # Check again: the changes may be newer than the permissions checked above.
-            require_read(await feeds.book.known(), caller, name)
-            self._place = reached
+            require_read_permission(await feeds.auth_cache.committed_state(), caller, name)
+            self._position = reached
             if events or reached.number == last:
                 return events
 
-    def here(self) -> Event:
+    def heartbeat(self) -> FeedEvent:
         """Return a heartbeat: an event that has only the reader's position."""
-        assert self._place is not None
-        return self._event(self._place, None)
+        assert self._position is not None
+        return self._event(self._position, None)
 
-    def _event(self, place: _Place, changes: list[Change] | None) -> Event:
-        position = self._feeds.position(place.number, halfway=place.is_halfway)
-        return Event(position, changes, place.is_halfway)
+    def _event(self, place: _FeedPosition, changes: list[Change] | None) -> FeedEvent:
+        position = self._feeds.format_position(
+            place.number, mid_transaction=place.is_mid_transaction
+        )
+        return FeedEvent(position, changes, place.is_mid_transaction)
 
-    async def news(self, timeout_s: float) -> bool:
+    async def wait_for_change(self, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` for a change, and return whether there may be more to read."""
-        if not self._has_news():
+        if not self._may_have_changes():
             machine = _machine(self._feeds.replica.databases, self._database)
             await asyncio.wait([machine.next_change()], timeout=timeout_s)
-        return self._has_news()
+        return self._may_have_changes()
 
-    def _has_news(self) -> bool:
+    def _may_have_changes(self) -> bool:
         feeds = self._feeds
-        return feeds.are_over or feeds.replica.databases.newest(self._database) != self._seen
+        return (
+            feeds.is_stopped
+            or feeds.replica.databases.last_write_index(self._database) != self._seen_index
+        )
 
-    async def _read(self) -> tuple[list[Event], _Place, int]:
+    async def _read(self) -> tuple[list[FeedEvent], _FeedPosition, int]:
         """Return the next events, the position after them, and the last position in the log."""
-        databases, place = self._feeds.replica.databases, self._place
-        self._seen = databases.newest(self._database)
+        databases, place = self._feeds.replica.databases, self._position
+        self._seen_index = databases.last_write_index(self._database)
 
-        def query(session: Session) -> tuple[tuple[int, int] | None, list[Event], _Place | None]:
-            ends = change_log.ends(session)
+        def query(
+            session: SqlConnection,
+        ) -> tuple[tuple[int, int] | None, list[FeedEvent], _FeedPosition | None]:
+            ends = change_log.position_range(session)
             if ends is None or place is None or not ends[0] - 1 <= place.number < ends[1]:
                 return ends, [], place
             # Decode here, on the reader thread, to keep the event loop free.
-            return ends, *self._events(place, change_log.after(session, place.number, READ_BYTES))
+            return ends, *self._events(
+                place, change_log.read_chunks_after(session, place.number, MAX_READ_BYTES)
+            )
 
         try:
             # A read may wait for a reader thread, the disk, or the commit of writes that it saw.
             # The client gets no heartbeat meanwhile, so it must be sent to another member.
-            async with asyncio.timeout(SILENT_S):
+            async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
                 (ends, events, reached), _ = await databases.read(self._database, query)
         except TimeoutError:
             raise RequestTimeout from None
@@ -224,29 +237,31 @@ class Follower:
             raise NothingKept
         first, last = ends
         if reached is None:
-            reached = _Place(last)
+            reached = _FeedPosition(last)
             return [self._event(reached, None)], reached, last
         if reached.number < first - 1:
-            raise NotKept(position=self._feeds.position(last))
+            raise NotKept(position=self._feeds.format_position(last))
         if reached.number > last:
             raise UnknownPosition
         return events, reached, last
 
-    def _events(self, place: _Place, found: Sequence[Piece]) -> tuple[list[Event], _Place]:
+    def _events(
+        self, place: _FeedPosition, chunks: Sequence[ChangeChunk]
+    ) -> tuple[list[FeedEvent], _FeedPosition]:
         """(reader) Decode chunks of the change log into events, and return the new position too."""
-        events: list[Event] = []
+        events: list[FeedEvent] = []
         changes: list[Change] = []
-        for piece in found:
-            changes += told(piece.data, self._tables)
-            is_told = bool(changes) or (place.is_halfway and piece.ends)
-            if is_told and (piece.ends or piece is found[-1]):
-                place = _Place(piece.position, not piece.ends)
+        for chunk in chunks:
+            changes += decode_changes(chunk.data, self._tables)
+            is_reported = bool(changes) or (place.is_mid_transaction and chunk.ends_transaction)
+            if is_reported and (chunk.ends_transaction or chunk is chunks[-1]):
+                place = _FeedPosition(chunk.position, not chunk.ends_transaction)
                 events.append(self._event(place, changes))
                 changes = []
-        return events, _Place(found[-1].position, place.is_halfway)
+        return events, _FeedPosition(chunks[-1].position, place.is_mid_transaction)
 
 
-def told(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change]:
+def decode_changes(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change]:
     """Yield the changes in one chunk of the change log.
 
     If ``wanted`` is not empty, only the changes of these tables (named in lower case) are yielded.
@@ -298,7 +313,7 @@ def _row_change(
     return change
 
 
-def _machine(databases: Directory, name: str) -> SqlMachine:
-    machine = databases.machine(name)
+def _machine(databases: UserDatabases, name: str) -> SqlMachine:
+    machine = databases.state_machine(name)
     assert isinstance(machine, SqlMachine)
     return machine

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql import keys
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.guard import schema_token
-from dqlite_py.sqlite.statements import Statements
-from dqlite_py.sqltext import BLANKS, statement_pattern
+from dqlite_py.sqlite.statements import StatementRunner
+from dqlite_py.sqltext import SPACES_AND_COMMENTS, statement_pattern
 
 # An upper bound for what one transaction adds to the idempotency records.
 _RECORDS_BYTES: Final = 4 << 20
 _DELETES: Final = statement_pattern(r"delete\b")
 _ADDS_NOTHING: Final = statement_pattern(
     r"(?:drop|vacuum|savepoint|release|rollback"
-    rf"|pragma{BLANKS}(?:main\.)?incremental_vacuum)\b"
+    rf"|pragma{SPACES_AND_COMMENTS}(?:main\.)?incremental_vacuum)\b"
 )
 _HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM sqlite_schema
     WHERE type = 'trigger' AND sql LIKE '%delete%')"""
@@ -30,10 +30,10 @@ class SqlIntent:
 
     def __init__(self, *, has_quota: bool) -> None:
         self.has_quota = has_quota
-        self.is_limited = True
+        self.is_subject_to_budget = True
         self._has_added = False  # an earlier statement of the transaction may have added data
         self._may_add = False  # the latest statement may add data
-        self._statements: Statements | None = None
+        self._statements: StatementRunner | None = None
         self._stored_bytes = 0  # size of the idempotency records when the transaction began
         # Facts about the schema, valid while its token is the same.
         self._schema: int | None = None
@@ -41,7 +41,7 @@ class SqlIntent:
 
     def reset(self) -> None:
         """Forget the previous transaction."""
-        self.is_limited = True
+        self.is_subject_to_budget = True
         self._has_added = self._may_add = False
         self._statements = None
 
@@ -51,14 +51,20 @@ class SqlIntent:
         return not (self._has_added or self._may_add)
 
     @property
-    def hidden_bytes(self) -> int:
+    def quota_exempt_bytes(self) -> int:
         """An upper bound for the growth that does not count against the quota."""
         records_bytes = self._stored_bytes + _RECORDS_BYTES
         if self._statements is None or not self._logs_changes:
             return records_bytes
-        return records_bytes + self._statements.log_bytes + change_log.STATEMENT_BYTES_MAX
+        return (
+            records_bytes
+            + self._statements.change_log_growth_bytes
+            + change_log.MAX_STATEMENT_CHANGE_BYTES
+        )
 
-    def starts(self, session: Session, statements: Statements, sql: str) -> None:
+    def before_statement(
+        self, session: SqlConnection, statements: StatementRunner, sql: str
+    ) -> None:
         """Classify a statement that is about to run; an empty ``sql`` stands for any other write.
 
         A trigger can make a DELETE write anything, so it then counts as an ordinary write.
@@ -75,14 +81,14 @@ class SqlIntent:
         elif not self._has_added:
             self._may_add = _ADDS_NOTHING.match(sql) is None
 
-    def ended(self, *, writes: bool) -> None:
+    def after_statement(self, *, writes: bool) -> None:
         """Record that the statement has succeeded. ``writes`` is false if it was a query."""
         self._may_add &= writes
 
-    def _read_schema(self, session: Session) -> None:
+    def _read_schema(self, session: SqlConnection) -> None:
         token = schema_token(session)
         if token != self._schema:
             ((has_trigger,),) = session.execute(_HAS_DELETE_TRIGGER)
-            ((kept_bytes,),) = session.execute(change_log.ASKS)
+            ((kept_bytes,),) = session.execute(change_log.RETENTION_QUERY)
             self._has_delete_trigger, self._logs_changes = bool(has_trigger), bool(kept_bytes)
             self._schema = token

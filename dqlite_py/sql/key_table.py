@@ -15,16 +15,16 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgpack
 
 from dqlite_py.records import dataclass
-from dqlite_py.sqlite.missing import MissingFromSchema
+from dqlite_py.sqlite.missing import MissingTableError
 
-Connection: TypeAlias = Any  # an apsw connection, whose rows are untyped
+SqliteConnection: TypeAlias = Any  # an apsw connection, whose rows are untyped
 
 MAX_RECORD_BYTES: Final = 16 << 20  # total of all records, including small responses
 MAX_RESPONSE_BYTES: Final = 8 << 20  # total of all other responses
 SMALL_RESPONSE_BYTES: Final = 256
 SIZE_STEP_BYTES: Final = 64  # small responses are counted in multiples of this
 SEQUENCE_DIGITS: Final = 16
-EVICTED: Final = b"evicted"  # replaces the fingerprint when a response is evicted
+EVICTED_FINGERPRINT: Final = b"evicted"  # replaces the fingerprint when a response is evicted
 
 _LARGE_RESPONSE_BYTES: Final = 16 << 10
 _RECORD_OVERHEAD_BYTES: Final = 56  # the fingerprint, the entry and the headers of two cells
@@ -71,13 +71,13 @@ def is_sequenced(key: str) -> bool:
     return _SEQUENCED.match(key) is not None
 
 
-def client_range(key: str) -> tuple[str, str]:
+def client_key_range(key: str) -> tuple[str, str]:
     """Return the exclusive lower and upper bounds of all keys of a sequenced key's client."""
     prefix = key[:-SEQUENCE_DIGITS]
     return prefix, prefix + "~"
 
 
-class PoolId(NamedTuple):
+class EvictionPoolId(NamedTuple):
     """The identity of a pool: records or responses that are counted and evicted together."""
 
     content: str  # "records", "responses" or "large responses"
@@ -85,16 +85,16 @@ class PoolId(NamedTuple):
     owner: str
 
 
-class Record(NamedTuple):
+class IdempotencyRecord(NamedTuple):
     """The properties of an idempotency record that determine its size and its eviction pools."""
 
     key: str
-    entry: int  # the last entry that had changed the database when the request ran
+    log_index: int  # the last entry that had changed the database when the request ran
     fingerprint_bytes: int  # 0 for the commit of an interactive transaction
     response_bytes: int
     owner: str  # the user; empty if it is unknown or authentication was off
 
-    def sizes(self) -> dict[PoolId, int]:
+    def bytes_by_pool(self) -> dict[EvictionPoolId, int]:
         """Return the number of bytes that this record adds to each eviction pool.
 
         The record of an interactive commit belongs to no pool and is never evicted, because a
@@ -106,12 +106,15 @@ class Record(NamedTuple):
         sequenced = is_sequenced(self.key)
         # The index has a second copy of the key.
         size_bytes = 2 * len(self.key.encode()) + len(self.owner.encode()) + _RECORD_OVERHEAD_BYTES
-        records = PoolId("records", sequenced, self.owner)
+        records = EvictionPoolId("records", sequenced, self.owner)
         if self.response_bytes <= SMALL_RESPONSE_BYTES:
             steps = -(-self.response_bytes // SIZE_STEP_BYTES)
             return {records: size_bytes + steps * SIZE_STEP_BYTES}
         content = "large responses" if self.response_bytes > _LARGE_RESPONSE_BYTES else "responses"
-        return {records: size_bytes, PoolId(content, sequenced, self.owner): self.response_bytes}
+        return {
+            records: size_bytes,
+            EvictionPoolId(content, sequenced, self.owner): self.response_bytes,
+        }
 
 
 @dataclass(slots=True)
@@ -121,18 +124,18 @@ class _Pool:
 
 
 @dataclass(slots=True)
-class KeyTable:
+class IdempotencyTable:
     """The idempotency table and its size accounting, as the current write transaction sees them.
 
     An instance is valid for one request.
     """
 
-    session: Connection
-    floor: int = 0  # records with a lower entry may have expired
+    session: SqliteConnection
+    min_valid_index: int = 0  # records with a lower entry may have expired
     size_bytes: int = 0  # size of the pages of the table and its index
     freed_pages: int = 0  # pages that records have freed but the file still contains
-    next_expiry: int = 0  # the log index at which expiry is due again
-    pools: dict[PoolId, _Pool] = field(default_factory=dict)
+    next_expiry_index: int = 0  # the log index at which expiry is due again
+    pools: dict[EvictionPoolId, _Pool] = field(default_factory=dict)
     page_bytes: int = 4096
 
     @property
@@ -142,53 +145,53 @@ class KeyTable:
 
     # --- loading and saving ---------------------------------------------------------------------
     @classmethod
-    def peek(cls, session: Connection) -> tuple[KeyTable, bool]:
+    def load_read_only(cls, session: SqliteConnection) -> tuple[IdempotencyTable, bool]:
         """Return the table with its saved accounting, and whether that is current.
 
         Writes nothing.
         """
         try:
             rows = session.execute(_STATE).fetchall()
-        except MissingFromSchema:  # the table is missing or has an earlier release's schema
+        except MissingTableError:  # the table is missing or has an earlier release's schema
             rows = []
         if not rows:
             return cls(session), False
         ((packed, owner),) = rows
         floor, size_bytes, freed_pages, next_expiry, saved, page_bytes = msgpack.unpackb(packed)
-        pools = {PoolId(*pool[:3]): _Pool(*pool[3:]) for pool in saved}
+        pools = {EvictionPoolId(*pool[:3]): _Pool(*pool[3:]) for pool in saved}
         table = cls(session, floor, size_bytes, freed_pages, next_expiry, pools, page_bytes)
         return table, owner is not None
 
     @classmethod
-    def load(cls, session: Connection, kept_entries: int) -> KeyTable:
+    def load(cls, session: SqliteConnection, retained_entries: int) -> IdempotencyTable:
         """Return the table, after creating it or migrating an earlier release's rows if needed."""
-        table, is_current = cls.peek(session)
+        table, is_current = cls.load_read_only(session)
         if not is_current:
-            table.adopt(kept_entries)
+            table.migrate(retained_entries)
         return table
 
-    def adopt(self, kept_entries: int) -> None:
+    def migrate(self, retained_entries: int) -> None:
         """Create the missing parts of the table's schema, and recount all records."""
         self.session.execute(_SCHEMA)
         columns = self.session.execute("PRAGMA table_info(_dqlite_requests)").fetchall()
         if "owner" not in (column[1] for column in columns):
             self.session.execute("ALTER TABLE _dqlite_requests ADD COLUMN owner TEXT")
         self.session.execute(_GUARD)
-        self._recount(kept_entries)
+        self._recount(retained_entries)
 
-    def _recount(self, kept_entries: int) -> None:
+    def _recount(self, retained_entries: int) -> None:
         query = "SELECT min(entry), max(entry) FROM _dqlite_requests WHERE key <> 'state'"
         ((oldest, newest),) = self.session.execute(query).fetchall()
         # An earlier release expires records without saving a floor. It deletes the row "floor"
         # with them, and retains a record that is as old.
         markers = "SELECT count(*) FROM _dqlite_requests WHERE key IN ('floor', 'state')"
-        has_lost_floor = self._number(markers) == 1
-        has_expired = has_lost_floor or (oldest is not None and oldest < newest - kept_entries)
-        self._raise_floor(oldest if has_expired else 0)
+        has_lost_floor = self._query_int(markers) == 1
+        has_expired = has_lost_floor or (oldest is not None and oldest < newest - retained_entries)
+        self._raise_min_valid_index(oldest if has_expired else 0)
         for pool in self.pools.values():
             pool.size_bytes = 0
         for row in self.session.execute(_RECORDS):
-            self._count(Record(*row), 1)
+            self._count(IdempotencyRecord(*row), 1)
         self._measure()
         self._save()
 
@@ -196,36 +199,36 @@ class KeyTable:
         pools = [
             (*name, pool.size_bytes, pool.floor)
             for name, pool in self.pools.items()
-            if pool.size_bytes or pool.floor > self.floor
+            if pool.size_bytes or pool.floor > self.min_valid_index
         ]
         packed = msgpack.packb(
             (
-                self.floor,
+                self.min_valid_index,
                 self.size_bytes,
                 self.freed_pages,
-                self.next_expiry,
+                self.next_expiry_index,
                 pools,
                 self.page_bytes,
             )
         )
-        values = self.floor_for(None, ""), packed
+        values = self.min_valid_index_for(None, ""), packed
         self.session.execute(
             "INSERT INTO _dqlite_requests VALUES('state', 1 << 62, ?1, ?2, '') "
             "ON CONFLICT DO UPDATE SET sha256 = ?1, response = ?2, owner = ''",
             values,
         )
 
-    def _raise_floor(self, floor: int) -> None:
-        self.floor = max(self.floor, floor)
+    def _raise_min_valid_index(self, floor: int) -> None:
+        self.min_valid_index = max(self.min_valid_index, floor)
         replace = "REPLACE INTO _dqlite_requests VALUES('floor', ?, x'', x'', '')"
-        self.session.execute(replace, (self.floor,))
+        self.session.execute(replace, (self.min_valid_index,))
 
-    def floor_for(self, sequenced: bool | None, user: str) -> int:
+    def min_valid_index_for(self, sequenced: bool | None, user: str) -> int:
         """Return the log index below which records of this kind of key and user may be missing.
 
         If ``sequenced`` is None, both kinds of keys count. If ``user`` is empty, all users count.
         """
-        floor = self.floor
+        floor = self.min_valid_index
         for name, pool in self.pools.items():
             is_own = not user or name.owner in (user, "")
             if is_own and name.content == "records" and sequenced in (None, name.sequenced):
@@ -241,47 +244,47 @@ class KeyTable:
         pages_before = self._used_pages()
         if is_sequenced(key):
             newest = _RECORDS + "AND key > ? AND key < ? ORDER BY key DESC LIMIT 1"
-            for row in self.session.execute(newest, client_range(key)).fetchall():
-                self._delete(Record(*row))
+            for row in self.session.execute(newest, client_key_range(key)).fetchall():
+                self._delete(IdempotencyRecord(*row))
         row = key, entry, fingerprint, response, owner
         self.session.execute("INSERT INTO _dqlite_requests VALUES(?, ?, ?, ?, ?)", row)
-        record = Record(key, entry, len(fingerprint), len(response), owner)
+        record = IdempotencyRecord(key, entry, len(fingerprint), len(response), owner)
         self._count(record, 1)
-        for name, size_bytes in record.sizes().items():
+        for name, size_bytes in record.bytes_by_pool().items():
             self._evict(records=name.content == "records", max_bytes=size_bytes, spared=key)
         if self._account_pages(pages_before) < 0:
             self._shrink_file()
         self._save()
 
-    def _count(self, record: Record, sign: int) -> None:
-        for name, size_bytes in record.sizes().items():
+    def _count(self, record: IdempotencyRecord, sign: int) -> None:
+        for name, size_bytes in record.bytes_by_pool().items():
             self.pools.setdefault(name, _Pool()).size_bytes += sign * size_bytes
 
-    def _delete(self, record: Record) -> None:
+    def _delete(self, record: IdempotencyRecord) -> None:
         self.session.execute("DELETE FROM _dqlite_requests WHERE key = ?", (record.key,))
         self._count(record, -1)
 
     # --- cleanup ----------------------------------------------------------------------------------
-    def tidy(self, newest: int, kept_entries: int) -> None:
+    def run_cleanup_step(self, newest: int, retained_entries: int) -> None:
         """Run one bounded step of expiry, eviction and file shrinking, if any of them is due."""
-        expires = newest >= self.next_expiry
+        expires = newest >= self.next_expiry_index
         is_over = self._excess_bytes(records=True) > 0 or self._excess_bytes(records=False) > 0
         if not (expires or is_over or self.freed_pages):
             return
         pages_before = self._used_pages()
-        has_expired_all = expires and self._expire(newest - kept_entries)
+        has_expired_all = expires and self._expire(newest - retained_entries)
         for records in (False, True):
             self._evict(records=records, max_records=_STEP_RECORDS)
         self._account_pages(pages_before)
         if has_expired_all:
-            self.next_expiry = newest + kept_entries // 10
+            self.next_expiry_index = newest + retained_entries // 10
             self._measure()  # replacing a record in place can split or merge a page unnoticed
         self._shrink_file()
         self._save()
 
-    def tidy_soon(self) -> None:
+    def schedule_cleanup(self) -> None:
         """Make the next cleanup step expire old records and measure the table's pages again."""
-        self.next_expiry = 0
+        self.next_expiry_index = 0
         self._save()
 
     def _expire(self, before: int) -> bool:
@@ -291,15 +294,15 @@ class KeyTable:
         request, so the request itself may have been committed much later, possibly just now.
         """
         rows = self.session.execute(_RECORDS + _EXPIRED, (before, _STEP_RECORDS))
-        expired = [Record(*row) for row in rows]
+        expired = [IdempotencyRecord(*row) for row in rows]
         for record in expired:
             self._delete(record)
         if expired:
-            self._raise_floor(expired[-1].entry + 1)
+            self._raise_min_valid_index(expired[-1].log_index + 1)
         return len(expired) < _STEP_RECORDS
 
     # --- eviction -------------------------------------------------------------------------------
-    def _sizes(self, *, records: bool) -> dict[PoolId, int]:
+    def _sizes(self, *, records: bool) -> dict[EvictionPoolId, int]:
         """Return the sizes of the pools of records, or else those of the pools of responses."""
         pools = self.pools.items()
         return {name: p.size_bytes for name, p in pools if (name.content == "records") == records}
@@ -318,23 +321,23 @@ class KeyTable:
             victim = self._oldest(name, spared)
             if victim is None:
                 return
-            self.pools[name].floor = max(self.pools[name].floor, victim.entry + 1)
+            self.pools[name].floor = max(self.pools[name].floor, victim.log_index + 1)
             if records:
                 self._delete(victim)
             else:
                 self._drop_response(victim)
-            max_bytes -= victim.sizes()[name]
+            max_bytes -= victim.bytes_by_pool()[name]
             max_records -= 1
 
-    def _oldest(self, name: PoolId, spared: str) -> Record | None:
+    def _oldest(self, name: EvictionPoolId, spared: str) -> IdempotencyRecord | None:
         query = _RECORDS + "AND entry >= ? AND +key <> ? ORDER BY entry, key"
         with closing(self.session.execute(query, (self.pools[name].floor - 1, spared))) as rows:
-            for record in map(Record._make, rows):
-                if name in record.sizes() and not self._hides_another(name, record):
+            for record in map(IdempotencyRecord._make, rows):
+                if name in record.bytes_by_pool() and not self._hides_another(name, record):
                     return record
         return None
 
-    def _hides_another(self, name: PoolId, record: Record) -> bool:
+    def _hides_another(self, name: EvictionPoolId, record: IdempotencyRecord) -> bool:
         """Return whether deleting a record would make an older one its client's newest.
 
         An earlier release adds a row for each request of a client. Such rows expire in order.
@@ -342,29 +345,29 @@ class KeyTable:
         if not (name.sequenced and name.content == "records"):
             return False
         query = "SELECT 1 FROM _dqlite_requests WHERE key > ? AND key < ? LIMIT 1"
-        bounds = client_range(record.key)[0], record.key
+        bounds = client_key_range(record.key)[0], record.key
         return bool(self.session.execute(query, bounds).fetchall())
 
-    def _drop_response(self, record: Record) -> None:
+    def _drop_response(self, record: IdempotencyRecord) -> None:
         update = "UPDATE _dqlite_requests SET sha256 = ?, response = x'' WHERE key = ?"
-        self.session.execute(update, (EVICTED, record.key))
+        self.session.execute(update, (EVICTED_FINGERPRINT, record.key))
         self._count(record, -1)
         self._count(record._replace(response_bytes=0), 1)
 
     # --- pages ----------------------------------------------------------------------------------
-    def _number(self, query: str) -> int:
+    def _query_int(self, query: str) -> int:
         ((number,),) = self.session.execute(query).fetchall()
         return int(number)
 
     def _used_pages(self) -> int:
         """Return the number of pages that are neither free nor pointer maps."""
-        pages = self._number("PRAGMA page_count")
+        pages = self._query_int("PRAGMA page_count")
         pointer_maps = (pages - 2) // (self.page_bytes // _POINTER_BYTES + 1) + 1
-        return pages - pointer_maps - self._number("PRAGMA freelist_count")
+        return pages - pointer_maps - self._query_int("PRAGMA freelist_count")
 
     def _measure(self) -> None:
-        self.page_bytes = self._number("PRAGMA page_size")
-        self.size_bytes = self._number(_PAGES) * self.page_bytes
+        self.page_bytes = self._query_int("PRAGMA page_size")
+        self.size_bytes = self._query_int(_PAGES) * self.page_bytes
 
     def _account_pages(self, pages_before: int) -> int:
         """Attribute the change in used pages to the table, and return it."""
@@ -375,7 +378,7 @@ class KeyTable:
 
     def _shrink_file(self) -> None:
         """Remove freed pages from the file; otherwise they would count against the quota."""
-        self.freed_pages = min(self.freed_pages, self._number("PRAGMA freelist_count"))
+        self.freed_pages = min(self.freed_pages, self._query_int("PRAGMA freelist_count"))
         if pages := min(self.freed_pages, _STEP_PAGES):
             self.session.execute(f"PRAGMA incremental_vacuum({pages})").fetchall()
             self.freed_pages -= pages

@@ -18,12 +18,12 @@ from typing import Any, Final
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.sql import key_table
-from dqlite_py.sql.key_table import Connection, KeyTable
-from dqlite_py.sqlite.missing import MissingFromSchema
+from dqlite_py.sql.key_table import IdempotencyTable, SqliteConnection
+from dqlite_py.sqlite.missing import MissingTableError
 
-KEPT_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
-RESPONSE_BYTES_MAX: Final = 1 << 20
-VERSION_DIGITS_MAX: Final = 20  # int() refuses strings with thousands of digits
+RETAINED_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
+MAX_STORED_RESPONSE_BYTES: Final = 1 << 20
+MAX_VERSION_DIGITS: Final = 20  # int() refuses strings with thousands of digits
 
 _SEQUENCED: Final = re.compile(r"[0-9]{1,20}:seq:[0-9a-f]{32}:[0-9a-f]{16}")
 _RECORD: Final = "SELECT key, entry, sha256, response, owner FROM _dqlite_requests WHERE key = ?"
@@ -46,7 +46,7 @@ class ResponseEvicted(KeyForgotten):
     """A request has run under the idempotency key, but its response is no longer stored."""
 
 
-def owner(state: AuthState, caller: Caller | None) -> str:
+def record_owner(state: AuthState, caller: Caller | None) -> str:
     """Return the user name that owns a caller's idempotency records; empty if auth is off."""
     return caller.name if state.enabled and caller is not None else ""
 
@@ -56,14 +56,16 @@ def fingerprint(request: bytes) -> bytes:
     return sha256(request).digest()
 
 
-def find(session: Connection, key: str, wanted: bytes, user: str = "") -> tuple[int, bytes] | None:
+def find_record(
+    session: SqliteConnection, key: str, expected_fingerprint: bytes, user: str = ""
+) -> tuple[int, bytes] | None:
     """Look up an idempotency key. Return None if its request has not run yet.
 
     Otherwise return the index of the last entry before the request ran, and the stored response.
     ``user`` is empty if authentication is off. Raises InvalidKey or KeyForgotten.
     """
     version, colon, _ = key.partition(":")
-    if not colon or not version.isdecimal() or len(version) > VERSION_DIGITS_MAX:
+    if not colon or not version.isdecimal() or len(version) > MAX_VERSION_DIGITS:
         raise InvalidKey
     sequenced = _SEQUENCED.fullmatch(key) is not None
     if not sequenced and key_table.is_sequenced(key):
@@ -76,58 +78,68 @@ def find(session: Connection, key: str, wanted: bytes, user: str = "") -> tuple[
             raise InvalidKey
         if stored_key < key:
             # An earlier release may have added this row after a higher one, which has expired.
-            if name is None and int(version) // 2 < KeyTable.load(session, KEPT_ENTRIES).floor:
+            if (
+                name is None
+                and int(version) // 2
+                < IdempotencyTable.load(session, RETAINED_ENTRIES).min_valid_index
+            ):
                 raise KeyForgotten
             return None
         if stored_key > key:  # the client has gone on to a later request
             raise KeyForgotten
-        if stored == key_table.EVICTED:
+        if stored == key_table.EVICTED_FINGERPRINT:
             raise ResponseEvicted
-        if stored != wanted:
+        if stored != expected_fingerprint:
             raise InvalidKey
         return entry, response
-    if int(version) // 2 < KeyTable.load(session, KEPT_ENTRIES).floor_for(sequenced, user):
+    if int(version) // 2 < IdempotencyTable.load(session, RETAINED_ENTRIES).min_valid_index_for(
+        sequenced, user
+    ):
         raise KeyForgotten
     return None
 
 
-def _lookup(session: Connection, key: str, *, sequenced: bool) -> list[Any] | None:
+def _lookup(session: SqliteConnection, key: str, *, sequenced: bool) -> list[Any] | None:
     """Return the record of a key, or the newest record of its client; None if there is no table.
 
     ``store_record`` creates the table, after the quota has been checked.
     """
-    query = (_NEWEST_OF_CLIENT, key_table.client_range(key)) if sequenced else (_RECORD, (key,))
+    query = (_NEWEST_OF_CLIENT, key_table.client_key_range(key)) if sequenced else (_RECORD, (key,))
     try:
         return list(session.execute(*query))
-    except MissingFromSchema:  # the table is missing or has an earlier release's schema
-        return list(session.execute(*query)) if adopt(session) else None
+    except MissingTableError:  # the table is missing or has an earlier release's schema
+        return list(session.execute(*query)) if migrate_table(session) else None
 
 
-def store(
-    session: Connection,
+def store_record(
+    session: SqliteConnection,
     key: str,
-    newest: int,
-    wanted: bytes,
+    last_index: int,
+    request_fingerprint: bytes,
     response: bytes,
     user: str = "",
     *,
-    tidies: bool = True,
+    run_cleanup: bool = True,
 ) -> None:
     """Record a request that ``find_record`` has reported as new, in the same transaction.
 
     ``last_index`` is the index of the last entry that changed the database. ``run_cleanup`` adds
     one cleanup step, which should happen once per log entry.
     """
-    record = key, newest, wanted, response, user
+    record = key, last_index, request_fingerprint, response, user
     table = None
     if not _replace_in_place(session, record):
-        table = KeyTable.load(session, KEPT_ENTRIES)
+        table = IdempotencyTable.load(session, RETAINED_ENTRIES)
         table.put(*record)
-    if tidies:
-        (table or KeyTable.load(session, KEPT_ENTRIES)).tidy(newest, KEPT_ENTRIES)
+    if run_cleanup:
+        (table or IdempotencyTable.load(session, RETAINED_ENTRIES)).run_cleanup_step(
+            last_index, RETAINED_ENTRIES
+        )
 
 
-def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes, str]) -> bool:
+def _replace_in_place(
+    session: SqliteConnection, record: tuple[str, int, bytes, bytes, str]
+) -> bool:
     """Overwrite the client's previous record if both have the same accounted size.
 
     Return whether the record was replaced. This fast path leaves the table's accounting unchanged.
@@ -141,27 +153,27 @@ def _replace_in_place(session: Connection, record: tuple[str, int, bytes, bytes,
     values = *record, previous, counted_bytes - step_bytes + 1, counted_bytes
     try:
         session.execute(_REPLACE_IN_PLACE, values)
-    except MissingFromSchema:  # there is no table yet
+    except MissingTableError:  # there is no table yet
         return False
     return bool(session.changes())
 
 
-def adopt(session: Connection) -> bool:
+def migrate_table(session: SqliteConnection) -> bool:
     """Migrate the records that an earlier release has written; return whether the table exists."""
     if not session.execute(
         "SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'"
     ).fetchall():
         return False
-    KeyTable.load(session, KEPT_ENTRIES)
+    IdempotencyTable.load(session, RETAINED_ENTRIES)
     return True
 
 
-def before_copy(session: Connection) -> None:
+def prepare_table_for_copy(session: SqliteConnection) -> None:
     """Make the next write measure the table again, because a copy of its rows needs fewer pages."""
-    if adopt(session):
-        KeyTable.load(session, KEPT_ENTRIES).tidy_soon()
+    if migrate_table(session):
+        IdempotencyTable.load(session, RETAINED_ENTRIES).schedule_cleanup()
 
 
-def stored_bytes(session: Connection) -> int:
+def stored_bytes(session: SqliteConnection) -> int:
     """Return the size of the pages that hold idempotency records, which the quota excludes."""
-    return KeyTable.peek(session)[0].file_bytes
+    return IdempotencyTable.load_read_only(session)[0].file_bytes

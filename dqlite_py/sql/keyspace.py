@@ -16,26 +16,26 @@ from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import Compacted, FutureRevision, ReadInterrupted
 from dqlite_py.kv import indexes, leases, store
-from dqlite_py.kv.commands import Command, Kind
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.committed import CommittedReader
-from dqlite_py.kv.indexes import Index, evaluated, kept
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.store import MAIN_SHIFT, TOMBSTONE, View
+from dqlite_py.kv.indexes import ExpressionIndex, compile_index_expression, stored_value_sql
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2
 from dqlite_py.replica.contract import ReplicaPort
-from dqlite_py.sqlite.offered import Offered, Wanted
-from dqlite_py.sqlite.readers import current_stop
+from dqlite_py.sqlite.offered import TableScanRequest, VirtualTableSource
+from dqlite_py.sqlite.readers import current_cancellation
 from dqlite_py.sqlite.statements import Row, Value
 from dqlite_py.system.time_slices import wait_for_slice
 
 T = TypeVar("T")
-KEYSPACE: Final = "etcd"  # the database name under which clients query these tables
-MayRead = Callable[[bytes], bool]
+KEYSPACE_DATABASE: Final = "etcd"  # the database name under which clients query these tables
+KeyReadPredicate = Callable[[bytes], bool]
 
 _JSON_STARTS = (b"{", b"[")
-_CONTENT = ("key", "value", "json")
-_CREATION = ("create_revision", "version", "lease")
+_CONTENT_COLUMNS = ("key", "value", "json")
+_VERSION_COLUMNS = ("create_revision", "version", "lease")
 _FIELDS = "row.key, row.id, row.create_revision, row.version, row.lease"
 _LIVE = """SELECT {fields} FROM (SELECT MAX(id) AS newest FROM revisions
     WHERE id < ?1 AND {interval} GROUP BY key HAVING MAX(id) & 1 = 0) AS live
@@ -50,14 +50,14 @@ _IS_LIVE = """ AND entry.id & 1 = 0 AND NOT EXISTS(SELECT 1 FROM revisions AS ne
 class KeyspaceTables:
     """The runner of SQL queries over the committed state of etcd's keyspace on this member."""
 
-    def __init__(self, replica: ReplicaPort, machine: EtcdMachine) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine) -> None:
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
 
     async def read(
         self,
-        query: Callable[[Mapping[str, Offered]], T],
+        query: Callable[[Mapping[str, VirtualTableSource]], T],
         state: AuthState,
         caller: Caller | None,
     ) -> tuple[T, int]:
@@ -68,7 +68,7 @@ class KeyspaceTables:
         RequestTimeout.
         """
         state.require_user(caller)
-        tenant = Tenant(caller.name if caller else "", KEYSPACE)
+        tenant = Tenant(caller.name if caller else "", KEYSPACE_DATABASE)
 
         def may_read(key: bytes) -> bool:
             try:
@@ -77,122 +77,159 @@ class KeyspaceTables:
                 return False
             return True
 
-        def run(view: View) -> tuple[T, int]:
+        def run(view: RevisionView) -> tuple[T, int]:
             allowed = None if state.is_root(caller) else may_read
-            present = indexes.load(view.session)
-            tables: dict[str, Offered] = {
-                "kv": _Keys(view, allowed, present, tenant),
-                "kv_at": _KeysAt(view, allowed, present, tenant),
-                "kv_history": _History(view, allowed, present, tenant),
-                "indexes": _Indexes(present),
-                "leases": _Leases(view, allowed),
-                "members": _Members(self._replica),
+            present = indexes.load_indexes(view.session)
+            tables: dict[str, VirtualTableSource] = {
+                "kv": _KeysTable(view, allowed, present, tenant),
+                "kv_at": _KeysAtTable(view, allowed, present, tenant),
+                "kv_history": _HistoryTable(view, allowed, present, tenant),
+                "indexes": _IndexesTable(present),
+                "leases": _LeasesTable(view, allowed),
+                "members": _MembersTable(self._replica),
             }
             return query(tables), view.revision
 
         with charged_to(tenant):  # selects the reader threads that etcd's API does not use
             return await self._reader.read(run, inline=False, gated=True)
 
-    async def change(self, sql: str, caller: Caller | None) -> int:
+    async def execute_index_statement(self, sql: str, caller: Caller | None) -> int:
         """Run CREATE INDEX or DROP INDEX on the keyspace, and return the unchanged revision.
 
         Raises StatementError for any other statement, NoSpace, an AuthRefusal unless the caller is
         root, or OutcomeUnknown.
         """
-        kind = Kind.CREATE_INDEX if indexes.parse(sql).creates else Kind.DROP_INDEX
-        command = Command(kind, sql_pb2.Statement(sql=sql), caller=caller)
+        kind = (
+            KvCommandKind.CREATE_INDEX
+            if indexes.parse_index_statement(sql).is_create
+            else KvCommandKind.DROP_INDEX
+        )
+        command = KvCommand(kind, sql_pb2.Statement(sql=sql), caller=caller)
         response: sql_pb2.ExecuteResponse = await self._replica.write(command)
         return response.version
 
 
-class _Keys:
+class _KeysTable:
     """The table ``kv``: the live keys at the committed revision."""
 
-    columns: tuple[str, ...] = (*_CONTENT, "create_revision", "mod_revision", "version", "lease")
+    columns: tuple[str, ...] = (
+        *_CONTENT_COLUMNS,
+        "create_revision",
+        "mod_revision",
+        "version",
+        "lease",
+    )
     parameters: tuple[str, ...] = ()
     keyed = True
     _statement = _LIVE
     _indexed = _INDEXED + _IS_LIVE
 
     def __init__(
-        self, view: View, may_read: MayRead | None, present: Iterable[Index], tenant: Tenant
+        self,
+        view: RevisionView,
+        may_read: KeyReadPredicate | None,
+        present: Iterable[ExpressionIndex],
+        tenant: Tenant,
     ) -> None:
         self._view = view
         self._tenant = tenant
         self._may_read = may_read
-        self.indexes: Mapping[str, str] = {index.table: index.expression for index in present}
+        self.indexes: Mapping[str, str] = {index.table_name: index.expression for index in present}
 
-    def rows(self, wanted: Wanted) -> Iterator[Row]:
+    def rows(self, wanted: TableScanRequest) -> Iterator[Row]:
         """Yield a row for each matching key that the caller may read, in order."""
-        return self._found(wanted, self._view.bound)
+        return self._scan(wanted, self._view.id_bound)
 
-    def _found(self, wanted: Wanted, bound: int) -> Iterator[Row]:
+    def _scan(self, wanted: TableScanRequest, bound: int) -> Iterator[Row]:
         sql, bindings = self._select(wanted)
         may_read, with_json = self._may_read, "json" in wanted.columns
-        stop, tenant = current_stop(), self._tenant.name
-        for key, number, created, version, lease, value, *found in self._view.session.execute(
-            sql, (bound, *bindings)
-        ):
+        stop, tenant = current_cancellation(), self._tenant.name
+        for (
+            key,
+            number,
+            created,
+            version,
+            lease,
+            value,
+            *index_values,
+        ) in self._view.session.execute(sql, (bound, *bindings)):
             # These rows are produced in Python, so SQLite's progress handler runs too rarely.
             wait_for_slice(tenant)
-            if stop.is_due():
+            if stop.should_stop():
                 raise ReadInterrupted
             if may_read is None or may_read(key):
-                shown = _json(value) if with_json else None
+                json_text = _json(value) if with_json else None
                 metadata = self._metadata(number, created, version, lease)
-                yield (_text(key), _text(value), shown, *metadata, *map(_indexed_text, found))
+                yield (
+                    _text(key),
+                    _text(value),
+                    json_text,
+                    *metadata,
+                    *map(_indexed_text, index_values),
+                )
 
-    def _select(self, wanted: Wanted) -> tuple[str, list[Value]]:
+    def _select(self, wanted: TableScanRequest) -> tuple[str, list[Value]]:
         """Return the query on etcd's tables, and its parameters after the first (the ID bound)."""
         needs_value = not wanted.columns.isdisjoint(("value", "json"))
         fields = [_FIELDS, "row.value" if needs_value else "NULL"]
         for index, expression in self.indexes.items():
-            if index == wanted.index:
+            if index == wanted.index_name:
                 fields.append("entry.value")
             else:
                 needed = index in wanted.columns
-                fields.append(kept(evaluated(expression, "row")) if needed else "NULL")
+                fields.append(
+                    stored_value_sql(compile_index_expression(expression, "row"))
+                    if needed
+                    else "NULL"
+                )
         listed = ", ".join(fields)
-        if wanted.index:
+        if wanted.index_name:
             # The index stores text as bytes, so a comparison with a blob is left to SQLite.
-            terms = [(term, value) for term, value in wanted.terms if not isinstance(value, bytes)]
+            terms = [
+                (term, value)
+                for term, value in wanted.index_constraints
+                if not isinstance(value, bytes)
+            ]
             every = " AND ".join(["TRUE", *(f"entry.value {term} ?" for term, _ in terms)])
-            sql = self._indexed.format(fields=listed, index=wanted.index, terms=every)
+            sql = self._indexed.format(fields=listed, index=wanted.index_name, terms=every)
             return sql, [v.encode() if isinstance(v, str) else v for _, v in terms]
-        if wanted.end is None:
-            return self._statement.format(fields=listed, interval="key >= ?"), [wanted.first]
+        if wanted.end_key is None:
+            return self._statement.format(fields=listed, interval="key >= ?"), [wanted.start_key]
         interval = "key >= ? AND key < ?"
-        return self._statement.format(fields=listed, interval=interval), [wanted.first, wanted.end]
+        return self._statement.format(fields=listed, interval=interval), [
+            wanted.start_key,
+            wanted.end_key,
+        ]
 
     def _metadata(self, number: int, created: int, version: int, lease: int) -> Row:
-        return created, number >> MAIN_SHIFT, version, lease
+        return created, number >> MAIN_REVISION_SHIFT, version, lease
 
 
-class _KeysAt(_Keys):
+class _KeysAtTable(_KeysTable):
     """The table-valued function ``kv_at``: the live keys at a given revision."""
 
     parameters: tuple[str, ...] = ("revision",)
 
-    def rows(self, wanted: Wanted) -> Iterator[Row]:
+    def rows(self, wanted: TableScanRequest) -> Iterator[Row]:
         """Yield the keys at the requested revision. Raises Compacted or FutureRevision."""
         (revision,) = wanted.arguments
         if not isinstance(revision, int) or revision > self._view.revision:
             raise FutureRevision
         if revision < self._view.compact_revision:
             raise Compacted
-        return self._found(wanted, store.bound(revision))
+        return self._scan(wanted, store.row_id_bound(revision))
 
 
-class _History(_Keys):
+class _HistoryTable(_KeysTable):
     """The table ``kv_history``: every change of a key that has not been compacted."""
 
-    columns: tuple[str, ...] = (*_CONTENT, "revision", "deleted", *_CREATION)
+    columns: tuple[str, ...] = (*_CONTENT_COLUMNS, "revision", "deleted", *_VERSION_COLUMNS)
     _statement = _HISTORY
     _indexed = _INDEXED
 
     def _metadata(self, number: int, created: int, version: int, lease: int) -> Row:
-        deleted = number & TOMBSTONE
-        return number >> MAIN_SHIFT, deleted, created, version, lease
+        deleted = number & TOMBSTONE_BIT
+        return number >> MAIN_REVISION_SHIFT, deleted, created, version, lease
 
 
 class _PlainTable:
@@ -203,20 +240,20 @@ class _PlainTable:
     indexes: Mapping[str, str] = MappingProxyType({})
 
 
-class _Indexes(_PlainTable):
+class _IndexesTable(_PlainTable):
     """The table ``indexes``: the expression indexes that users have created on the keyspace."""
 
     columns: tuple[str, ...] = ("name", "expression")
 
-    def __init__(self, present: Iterable[Index]) -> None:
+    def __init__(self, present: Iterable[ExpressionIndex]) -> None:
         self._present = present
 
-    def rows(self, _wanted: Wanted) -> Iterator[Row]:
+    def rows(self, _wanted: TableScanRequest) -> Iterator[Row]:
         """Yield the indexes, ordered by name."""
         yield from self._present
 
 
-class _Leases(_PlainTable):
+class _LeasesTable(_PlainTable):
     """The table ``leases``: the leases whose keys the caller may read.
 
     It shows the granted TTL, because only the leader knows the remaining time.
@@ -224,19 +261,19 @@ class _Leases(_PlainTable):
 
     columns: tuple[str, ...] = ("id", "ttl_s")
 
-    def __init__(self, view: View, may_read: MayRead | None) -> None:
+    def __init__(self, view: RevisionView, may_read: KeyReadPredicate | None) -> None:
         self._view = view
         self._may_read = may_read
 
-    def rows(self, _wanted: Wanted) -> Iterator[Row]:
+    def rows(self, _wanted: TableScanRequest) -> Iterator[Row]:
         """Yield the leases, ordered by id."""
         session, may_read = self._view.session, self._may_read
-        for lease, ttl_s in leases.load(session):
-            if may_read is None or all(map(may_read, leases.keys(session, lease))):
+        for lease, ttl_s in leases.load_leases(session):
+            if may_read is None or all(map(may_read, leases.keys_of_lease(session, lease))):
                 yield lease, ttl_s
 
 
-class _Members(_PlainTable):
+class _MembersTable(_PlainTable):
     """The table ``members``. IDs are hexadecimal, as etcdctl shows them."""
 
     columns: tuple[str, ...] = ("id", "name", "peer_urls", "client_urls", "is_learner", "is_leader")
@@ -245,7 +282,7 @@ class _Members(_PlainTable):
         self._members = replica.members()
         self._leader_id = replica.leader_id
 
-    def rows(self, _wanted: Wanted) -> Iterator[Row]:
+    def rows(self, _wanted: TableScanRequest) -> Iterator[Row]:
         """Yield all members."""
         for member in self._members:
             yield (
@@ -279,7 +316,7 @@ def _json(value: bytes | None) -> Value:
         return None
     try:
         text = value.decode()  # json.loads would also accept UTF-16, but SQLite would not
-        found: Any = json.loads(text)
+        parsed: Any = json.loads(text)
     except (ValueError, RecursionError):  # not JSON, or nested too deeply
         return None
-    return text if isinstance(found, dict | list) else None
+    return text if isinstance(parsed, dict | list) else None

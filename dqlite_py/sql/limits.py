@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 
 from dqlite_py.records import dataclass
-from dqlite_py.sqlite.readers import is_read_stopped
-from dqlite_py.sqlite.statements import INTERRUPTED, StatementError
-from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.readers import is_read_cancelled
+from dqlite_py.sqlite.statements import SQLITE_INTERRUPT, StatementError
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.system.memory import page_faults
 from dqlite_py.system.time_slices import wait_for_slice
 
@@ -22,16 +22,16 @@ from dqlite_py.system.time_slices import wait_for_slice
 class SqlLimits:
     """The time limits for users' statements, in seconds. A client may request lower limits."""
 
-    statements_s: float = 300.0
+    write_cpu_s: float = 300.0
     """CPU time for a write request or for one statement of a transaction.
 
     Other writers wait meanwhile.
     """
 
-    query_s: float = 30.0
+    query_cpu_s: float = 30.0
     """CPU time that a query may use before it produces its next row."""
 
-    idle_s: float = 10.0
+    transaction_idle_s: float = 10.0
     """Total time for which the client of a transaction may be idle while other writers wait."""
 
 
@@ -40,7 +40,7 @@ def _current_thread() -> tuple[int, int]:
     return time.pthread_getcpuclockid(threading.get_ident()), thread.native_id or 0
 
 
-class Work:
+class CpuDeadline:
     """A limit on the CPU time that a thread spends on statements, with a flag to cancel them.
 
     The methods that the executing thread calls may block until its tenant gets the next time slice.
@@ -50,9 +50,9 @@ class Work:
 
     def __init__(
         self,
-        asked_ms: int,
+        requested_ms: int,
         limit_s: float,
-        used_s: Callable[[], float] = time.thread_time,
+        cpu_time_s: Callable[[], float] = time.thread_time,
         *,
         tenant: str = "",
     ) -> None:
@@ -60,20 +60,20 @@ class Work:
 
         ``cpu_time_s`` returns the CPU time of the calling thread.
         """
-        self._limit_s = min(asked_ms / 1000 or limit_s, limit_s)
-        self._used_s = used_s
+        self._limit_s = min(requested_ms / 1000 or limit_s, limit_s)
+        self._used_s = cpu_time_s
         self._tenant = tenant
         self._ends_s: float | None = 0.0
         self._thread = (0, 0)  # the executing thread's CPU clock and native ID
         self.stopped = False  # any thread may set it to cancel the statements
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start counting CPU time now. Must be called by the thread that runs the statements."""
         wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
         self._ends_s = self._used_s() + self._limit_s
 
-    def begin_when_asked(self) -> None:
+    def start_lazily(self) -> None:
         """Start counting at the first call of ``is_expired``, which SQLite makes after a few ms.
 
         Most requests finish earlier and avoid the system call that reads the CPU clock, which is a
@@ -83,17 +83,17 @@ class Work:
         self._thread = _current_thread()
         self._ends_s = None
 
-    def is_over(self) -> bool:
+    def is_expired(self) -> bool:
         """Return whether the statements have used up their CPU time or have been cancelled."""
         if self._ends_s is None:
-            self.begin()
+            self.start()
             return self.stopped
         if not self.stopped:
             wait_for_slice(self._tenant, self._is_cancelled)
         return self.stopped or self._used_s() > self._ends_s
 
     def _is_cancelled(self) -> bool:
-        return self.stopped or SUPERVISOR.is_interrupted(self) or is_read_stopped()
+        return self.stopped or STATEMENT_SUPERVISOR.is_interrupted(self) or is_read_cancelled()
 
     def is_overdue(self) -> bool:
         """(watchdog) Check the deadline like ``is_expired``, but from another thread.
@@ -115,10 +115,10 @@ class Work:
         """(watchdog) Return the number of page faults of the thread that runs the statements."""
         return page_faults(self._thread[1])
 
-    def why(self, error: StatementError) -> StatementError:
+    def client_error(self, error: StatementError) -> StatementError:
         """Return the error to send to the client: a plain "interrupted" if it was cancelled."""
-        if self.stopped and error.code == INTERRUPTED:
+        if self.stopped and error.code == SQLITE_INTERRUPT:
             return StatementError(
-                code=INTERRUPTED, message="interrupted", statement=error.statement, offset=-1
+                code=SQLITE_INTERRUPT, message="interrupted", statement=error.statement, offset=-1
             )
         return error

@@ -14,51 +14,57 @@ from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.sql import keys, values
 from dqlite_py.sql.admission import ResultMemory
-from dqlite_py.sql.changes import Changes
+from dqlite_py.sql.changes import TableWriteHistory
 from dqlite_py.sql.intent import SqlIntent
-from dqlite_py.sql.limits import SqlLimits, Work
-from dqlite_py.sql.writer_shares import Turn
+from dqlite_py.sql.limits import CpuDeadline, SqlLimits
+from dqlite_py.sql.writer_shares import WriterClaim
 from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.guard import schema_token
-from dqlite_py.sqlite.renewal import is_stamped, renew, stamp
-from dqlite_py.sqlite.statements import (
-    BUSY_SNAPSHOT,
-    FULL,
-    INTERNAL,
-    INTERRUPTED,
-    NO_MEMORY,
-    TOO_LARGE,
-    StatementError,
-    Statements,
+from dqlite_py.sqlite.renewal import (
+    has_current_version_stamp,
+    rebuild_stale_indexes,
+    write_version_stamp,
 )
-from dqlite_py.sqlite.touched import NONE, Tables, joined
+from dqlite_py.sqlite.statements import (
+    SQLITE_BUSY_SNAPSHOT,
+    SQLITE_FULL,
+    SQLITE_INTERNAL,
+    SQLITE_INTERRUPT,
+    SQLITE_NOMEM,
+    SQLITE_TOOBIG,
+    StatementError,
+    StatementRunner,
+)
+from dqlite_py.sqlite.touched import NO_TABLES, TableSet, union_tables
 
 log = logging.getLogger(__name__)
 
-RESULT_BYTES_MAX: Final = 2 << 20  # per request; gRPC clients accept 4 MiB by default
+MAX_RESULT_BYTES: Final = 2 << 20  # per request; gRPC clients accept 4 MiB by default
 # How far a change feed may take a database past its quota. A feed of the default size fits.
-FEED_ALLOWANCE_BYTES: Final = 2 * change_log.KEPT_BYTES
+FEED_ALLOWANCE_BYTES: Final = 2 * change_log.DEFAULT_RETENTION_BYTES
 
-_NO_TURN: Final = nullcontext()
-_OWN_NOTE: Final = SQLITE_VERSION.encode()
+_NO_CLAIM: Final = nullcontext()
+_ENTRY_METADATA: Final = SQLITE_VERSION.encode()
 # The first limit applies if a transaction may span several log entries. The second applies if it
 # must fit into one entry, which older servers can read too. See `ReplicaLimits`.
-TOO_MUCH: Final = (
-    f"it changes more than {ReplicaLimits().transaction_frames_bytes_max >> 20} MiB of pages, or "
-    f"{ReplicaLimits().entry_frames_bytes_max >> 20} MiB while a server is missing or older: "
+TRANSACTION_TOO_LARGE_MESSAGE: Final = (
+    f"it changes more than {ReplicaLimits().max_transaction_frames_bytes >> 20} MiB of pages, or "
+    f"{ReplicaLimits().max_entry_frames_bytes >> 20} MiB while a server is missing or older: "
     "do it in parts"
 )
 
 # These errors fail the whole request, not just one statement.
-_OF_ALL: Final = frozenset({FULL, INTERNAL, INTERRUPTED, NO_MEMORY, TOO_LARGE})
+_REQUEST_LEVEL_CODES: Final = frozenset(
+    {SQLITE_FULL, SQLITE_INTERNAL, SQLITE_INTERRUPT, SQLITE_NOMEM, SQLITE_TOOBIG}
+)
 
 # The exceptions that indicate a bug in this program, as opposed to SQLite or disk errors.
-DEFECTS: Final = (
+BUG_EXCEPTIONS: Final = (
     ArithmeticError,
     AssertionError,
     AttributeError,
@@ -70,26 +76,28 @@ DEFECTS: Final = (
 
 
 @dataclass(slots=True)
-class Asked:
+class SqlCommand:
     """A client's write request, with the context that the writer thread needs to execute it."""
 
     request: pb.ExecuteRequest
-    work: Work = field(default_factory=lambda: Work(0, SqlLimits().statements_s))
+    cpu_deadline: CpuDeadline = field(
+        default_factory=lambda: CpuDeadline(0, SqlLimits().write_cpu_s)
+    )
     may_read: bool = True  # whether the client may receive rows
-    kept_bytes: int | None = None  # set only for PRAGMA change_log: the size to retain
+    change_log_bytes: int | None = None  # set only for PRAGMA change_log: the size to retain
     user: str = ""  # owns the idempotency record; empty if authentication is off
     memory: ResultMemory | None = None  # the account that the result is charged to
-    turn: Turn | None = None  # for fairness among users; None without auth
+    writer_claim: WriterClaim | None = None  # for fairness among users; None without auth
 
 
 @dataclass(slots=True)
-class Outcome:
+class SqlOutcome:
     """The result of executing a write request, and what the request may have changed."""
 
     response: pb.ExecuteResponse
-    writes: bool
-    tables: Tables = NONE  # the tables that may have changed
-    repeats: int = 0  # for a retry: the entry after which the request first ran
+    may_have_written: bool
+    tables: TableSet = NO_TABLES  # the tables that may have changed
+    original_index: int = 0  # for a retry: the entry after which the request first ran
 
 
 class SqlMachine:
@@ -101,50 +109,50 @@ class SqlMachine:
     learns that the database has changed since.
     """
 
-    refuses_first = False
-    remembers = False
+    validates_before_writing = False
+    has_derived_state = False
 
     def __init__(self, quota_bytes: int) -> None:
         """``quota_bytes`` limits the database's size, including free pages; 0 means no limit."""
         self._quota_bytes = quota_bytes
-        self._newest = 0  # the entry on which the current batch builds
+        self._last_index = 0  # the entry on which the current batch builds
         # Whether requests of the current batch may have written anything, and which tables.
-        self._written: tuple[bool, Tables] = False, NONE
-        self._begins = False
+        self._written: tuple[bool, TableSet] = False, NO_TABLES
+        self._is_first_batch = False
         self._stamped_schema: int | None = None  # token of the last schema that was stamped
-        self.changes = Changes()
-        self.intent = SqlIntent(has_quota=bool(quota_bytes))
+        self.write_history = TableWriteHistory()
+        self.write_intent = SqlIntent(has_quota=bool(quota_bytes))
         self._next_change: asyncio.Future[None] | None = None
 
-    def is_quick(self, command: Asked) -> bool:  # noqa: ARG002 (the contract's shape)
+    def can_run_inline(self, command: SqlCommand) -> bool:  # noqa: ARG002 (the contract's shape)
         """Return False, because the cost of a user's statement cannot be predicted."""
         return False
 
-    def open(self, session: Session, newest: bytes = b"") -> None:
+    def open(self, session: SqlConnection, newest: bytes = b"") -> None:
         """Prepare the database for this leader's first write.
 
         Indexes are rebuilt if another version of SQLite may have filled them. Releases that write
         no entry metadata leave no version stamp in the schema and record no changes, so after one
         of them the change log starts over.
         """
-        self._begins, self.intent.is_limited = True, False
-        if newest != _OWN_NOTE or not is_stamped(session):
-            for one in renew(session):
+        self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
+        if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
+            for dropped in rebuild_stale_indexes(session):
                 log.warning(
-                    "an index of another version of SQLite was dropped", extra=one._asdict()
+                    "an index of another version of SQLite was dropped", extra=dropped._asdict()
                 )
         if not newest:
-            change_log.begin_anew(session)
-        keys.adopt(session)
+            change_log.reset_log(session)
+        keys.migrate_table(session)
         self._stamped_schema = schema_token(session)
 
-    def see_schema(self, session: Session) -> None:
+    def stamp_schema_if_changed(self, session: SqlConnection) -> None:
         """Record the SQLite version in the schema if a new index may depend on that version."""
         if schema_token(session) != self._stamped_schema:
-            stamp(session)
+            write_version_stamp(session)
             self._stamped_schema = schema_token(session)
 
-    def execute(self, session: Session, command: Asked) -> Outcome:
+    def execute(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         """Run the statements of a request and return the outcome.
 
         Raises StatementError (also for a bug, see ``report_bug``), InvalidKey or KeyForgotten.
@@ -152,140 +160,146 @@ class SqlMachine:
         first.
         """
         try:
-            with command.turn or _NO_TURN:
-                outcome = self._answer(session, command)
+            with command.writer_claim or _NO_CLAIM:
+                outcome = self._execute_once(session, command)
         except StatementError as error:
-            raise command.work.why(error) from error
-        except DEFECTS as error:
-            raise defect(error) from error
+            raise command.cpu_deadline.client_error(error) from error
+        except BUG_EXCEPTIONS as error:
+            raise report_bug(error) from error
         if command.memory is not None:
-            command.memory.require(outcome.response.ByteSize())
+            command.memory.reserve_or_raise(outcome.response.ByteSize())
         return outcome
 
-    def _answer(self, session: Session, asked: Asked) -> Outcome:
-        command, wanted = asked.request, b""
-        if command.idempotency_key:
-            said = pb.ExecuteRequest(statements=command.statements)
-            wanted = keys.fingerprint(said.SerializeToString(deterministic=True))
-            known = keys.find(session, command.idempotency_key, wanted, asked.user)
-            if known is not None:
-                return _repeated(*known, may_read=asked.may_read)
-        self._require_unchanged(command)
-        kept_bytes = asked.kept_bytes
+    def _execute_once(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
+        request, fingerprint = command.request, b""
+        if request.idempotency_key:
+            statements_only = pb.ExecuteRequest(statements=request.statements)
+            fingerprint = keys.fingerprint(statements_only.SerializeToString(deterministic=True))
+            stored = keys.find_record(session, request.idempotency_key, fingerprint, command.user)
+            if stored is not None:
+                return _stored_outcome(*stored, may_read=command.may_read)
+        self._require_unchanged(request)
+        kept_bytes = command.change_log_bytes
         if kept_bytes is None:
-            outcome = self._run(session, asked)
+            outcome = self._run(session, command)
         else:
-            change_log.switch(session, kept_bytes, self._newest)
-            outcome = Outcome(pb.ExecuteResponse(results=[pb.Result()]), writes=True)
-        if wanted:
+            change_log.set_retention(session, kept_bytes, self._last_index)
+            outcome = SqlOutcome(pb.ExecuteResponse(results=[pb.Result()]), may_have_written=True)
+        if fingerprint:
             response_bytes = outcome.response.SerializeToString()
-            if len(response_bytes) > keys.RESPONSE_BYTES_MAX:
-                raise refusal(TOO_LARGE, "the result is too large to be kept under a key")
-            record = command.idempotency_key, self._newest, wanted, response_bytes, asked.user
-            keys.store(session, *record, tidies=not self._written[0])
-            outcome.writes = True
+            if len(response_bytes) > keys.MAX_STORED_RESPONSE_BYTES:
+                raise request_error(SQLITE_TOOBIG, "the result is too large to be kept under a key")
+            record = (
+                request.idempotency_key,
+                self._last_index,
+                fingerprint,
+                response_bytes,
+                command.user,
+            )
+            keys.store_record(session, *record, run_cleanup=not self._written[0])
+            outcome.may_have_written = True
         outcome.response.previous_version = self._version()
         written, tables = self._written
-        self._written = written or outcome.writes, joined(tables, outcome.tables)
+        self._written = written or outcome.may_have_written, union_tables(tables, outcome.tables)
         return outcome
 
     def _version(self) -> int:
         """Return the version that the next request sees; odd after a write in this batch."""
-        return 2 * self._newest + self._written[0]
+        return 2 * self._last_index + self._written[0]
 
     def _require_unchanged(self, command: pb.ExecuteRequest) -> None:
         """Raise StatementError if data that the client has read has been written since."""
         written, tables = self._written
         if command.reads:
-            holds = self.changes.hold(command.reads, tables)
+            holds = self.write_history.are_reads_current(command.reads, tables)
         else:
             version = command.expected_version
-            holds = not version or (version == 2 * self._newest and not written)
+            holds = not version or (version == 2 * self._last_index and not written)
         if not holds:
-            raise refusal(BUSY_SNAPSHOT, "the database has changed since it was read")
+            raise request_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
 
-    def _run(self, session: Session, asked: Asked) -> Outcome:
-        command, work = asked.request, asked.work
-        if work.stopped:  # interrupted, abandoned or revoked while queued
-            raise refusal(INTERRUPTED, "interrupted")
-        work.begin_when_asked()
-        statements = Statements(
+    def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
+        request, cpu_deadline = command.request, command.cpu_deadline
+        if cpu_deadline.stopped:  # interrupted, abandoned or revoked while queued
+            raise request_error(SQLITE_INTERRUPT, "interrupted")
+        cpu_deadline.start_lazily()
+        statements = StatementRunner(
             session,
-            is_late=work.is_over,
-            deadline=work,
-            result_bytes_max=RESULT_BYTES_MAX,
-            shows_rows=asked.may_read,
-            go_on=command.each,
-            state=values.writing_state(command, self._version()),
+            is_late=cpu_deadline.is_expired,
+            deadline=cpu_deadline,
+            max_result_bytes=MAX_RESULT_BYTES,
+            may_return_rows=command.may_read,
+            continue_on_error=request.each,
+            state=values.decode_write_connection_state(request, self._version()),
             may_write=True,
         )
-        before_bytes = size_bytes(session) if self._quota_bytes else 0
+        before_bytes = database_size_bytes(session) if self._quota_bytes else 0
         response, writes = pb.ExecuteResponse(), False
-        tables: Tables = NONE
+        tables: TableSet = NO_TABLES
         try:
-            for statement in command.statements:
-                self.intent.starts(session, statements, statement.sql)
+            for statement in request.statements:
+                self.write_intent.before_statement(session, statements, statement.sql)
                 try:
-                    result = statements.run(statement.sql, values.parameters(statement))
+                    result = statements.run(statement.sql, values.decode_parameters(statement))
                 except StatementError as error:
-                    may_go_on = command.each and statements.may_go_on
-                    if not may_go_on or error.code in _OF_ALL:
+                    may_go_on = request.each and statements.can_continue
+                    if not may_go_on or error.code in _REQUEST_LEVEL_CODES:
                         raise
-                    response.refused.append(values.statement_error(error))
+                    response.refused.append(values.encode_error(error))
                     response.results.add()
                     continue
-                self.intent.ended(writes=result.writes)
-                response.results.append(values.result(result))
-                writes |= result.writes
-                tables = joined(tables, result.tables)
+                self.write_intent.after_statement(writes=result.may_have_written)
+                response.results.append(values.encode_result(result))
+                writes |= result.may_have_written
+                tables = union_tables(tables, result.written_tables)
             if tables is None:
-                self.see_schema(session)
+                self.stamp_schema_if_changed(session)
             written = statements.end()
             if written and response.results:
                 response.results[-1].total_changes += written
         finally:  # a failed request also shares its transaction with other requests
-            statements.forget_settings()
+            statements.reset_transaction_pragmas()
         if writes and self._quota_bytes:
-            feed_bytes, deletes = statements.log_bytes, self.intent.only_deletes
-            require_quota(session, self._quota_bytes, before_bytes, feed_bytes, deletes=deletes)
-        return Outcome(response, writes, tables)
+            feed_bytes, deletes = statements.change_log_growth_bytes, self.write_intent.only_deletes
+            enforce_quota(session, self._quota_bytes, before_bytes, feed_bytes, deletes=deletes)
+        return SqlOutcome(response, writes, tables)
 
-    def mark(self) -> tuple[bool, Tables]:
+    def save_counters(self) -> tuple[bool, TableSet]:
         """Return what the batch has written so far, so that it can be restored after a rollback."""
         return self._written
 
-    def restore(self, mark: tuple[bool, Tables]) -> None:
+    def restore_counters(self, mark: tuple[bool, TableSet]) -> None:
         """Forget the writes of a request that was rolled back."""
         self._written = mark
 
-    def note(self) -> bytes:
+    def entry_metadata(self) -> bytes:
         """Return the entry metadata: the SQLite version.
 
         Followers need nothing else but the pages.
         """
-        return _OWN_NOTE
+        return _ENTRY_METADATA
 
-    def placed(self, results: Sequence[Any], index: int, own: bool) -> None:
+    def on_results(self, results: Sequence[Any], index: int, own: bool) -> None:
         """Assign versions to the outcomes of a batch, and record its log index."""
-        self._newest, self._written = index, (False, NONE)
-        if self._begins:
-            self._begins = False
-            self.changes.begin(index)
+        self._last_index, self._written = index, (False, NO_TABLES)
+        if self._is_first_batch:
+            self._is_first_batch = False
+            self.write_history.reset(index)
         version = 2 * index
         for outcome in reversed(results):
-            if isinstance(outcome, Outcome):
-                seen = 2 * outcome.repeats + 1 if outcome.repeats else version
+            if isinstance(outcome, SqlOutcome):
+                seen = 2 * outcome.original_index + 1 if outcome.original_index else version
                 outcome.response.version = seen
-                if own and outcome.writes:
+                if own and outcome.may_have_written:
                     version = 2 * index - 1
-                    self.changes.written(index, outcome.tables)
+                    self.write_history.record_write(index, outcome.tables)
 
     def before_apply(self, note: bytes) -> None:
         """Do nothing, because this machine caches no table contents."""
 
-    def applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (the contract's shape)
+    def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (the contract's shape)
         """Wake the change feeds that wait for this database."""
-        self.tell_change()
+        self.notify_change()
 
     def next_change(self) -> asyncio.Future[None]:
         """Return a future, shared by all waiters, that completes when the next entry is applied."""
@@ -293,48 +307,48 @@ class SqlMachine:
             self._next_change = asyncio.get_running_loop().create_future()
         return self._next_change
 
-    def tell_change(self) -> None:
+    def notify_change(self) -> None:
         """Wake everything that waits on ``next_change``."""
         changed, self._next_change = self._next_change, None
         if changed is not None:
             changed.set_result(None)
 
-    def reloaded(self, session: Session) -> None:
+    def reload_state(self, session: SqlConnection) -> None:
         """Do nothing, because this machine caches no table contents."""
 
-    def quota_changed(self, quota_bytes: int) -> None:
+    def set_quota(self, quota_bytes: int) -> None:
         """Apply a new quota, starting with the next request."""
         self._quota_bytes = quota_bytes
-        self.intent.has_quota = bool(quota_bytes)
+        self.write_intent.has_quota = bool(quota_bytes)
 
 
-def _repeated(entry: int, stored: bytes, *, may_read: bool) -> Outcome:
+def _stored_outcome(entry: int, stored: bytes, *, may_read: bool) -> SqlOutcome:
     """Return the stored outcome of a retried request, without rows if the user may not read."""
     response = pb.ExecuteResponse.FromString(stored)
     if not may_read:
         for result in response.results:
             result.ClearField("rows")
-    return Outcome(response, writes=False, repeats=entry)
+    return SqlOutcome(response, may_have_written=False, original_index=entry)
 
 
-def defect(error: Exception) -> StatementError:
+def report_bug(error: Exception) -> StatementError:
     """Log an exception caused by a bug, and return the SQLITE_INTERNAL error for the request.
 
     If the exception propagated, it would stop the leader, and a client that retries would stop one
     member after another.
     """
     log.error("a request of SQL met a defect; it is refused", exc_info=error)
-    return refusal(INTERNAL, "the server can not execute this")
+    return request_error(SQLITE_INTERNAL, "the server can not execute this")
 
 
-def size_bytes(session: Session) -> int:
+def database_size_bytes(session: SqlConnection) -> int:
     """Return the size of the database as the transaction sees it, free pages included."""
     query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
     return int(next(iter(session.execute(query)))[0])
 
 
-def require_quota(
-    session: Session,
+def enforce_quota(
+    session: SqlConnection,
     quota_bytes: int,
     before_bytes: int,
     feed_growth_bytes: int = 0,
@@ -346,18 +360,22 @@ def require_quota(
     Idempotency records do not count. The change feed may exceed the quota by FEED_ALLOWANCE_BYTES,
     and by more if the transaction only ``deletes``, so that a full database can be emptied.
     """
-    if not quota_bytes or (after_bytes := size_bytes(session)) <= max(quota_bytes, before_bytes):
+    if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(
+        quota_bytes, before_bytes
+    ):
         return
     excess_bytes = after_bytes - keys.stored_bytes(session) - quota_bytes
     if excess_bytes <= 0:
         return
     limit = f"the database may have {quota_bytes} bytes"
     if after_bytes > before_bytes + feed_growth_bytes:
-        raise refusal(FULL, limit)
+        raise request_error(SQLITE_FULL, limit)
     if excess_bytes > FEED_ALLOWANCE_BYTES and not deletes:
-        raise refusal(FULL, f"{limit}; its change feed is too large (PRAGMA change_log)")
+        raise request_error(
+            SQLITE_FULL, f"{limit}; its change feed is too large (PRAGMA change_log)"
+        )
 
 
-def refusal(code: int, message: str) -> StatementError:
+def request_error(code: int, message: str) -> StatementError:
     """Return an SQLite error for a request as a whole, without a position in any statement."""
     return StatementError(code=code, message=message, statement=0, offset=-1)

@@ -13,7 +13,7 @@ from typing import Final
 
 from dqlite_py.pb import sql_pb2 as pb
 
-WITHHELD: Final = "the message is withheld because this user may not read the database"
+WITHHELD_MESSAGE: Final = "the message is withheld because this user may not read the database"
 
 # SQLite builds these messages from the schema and fixed text, or the server writes them itself.
 _SAFE_CODES: Final = re.compile(
@@ -40,7 +40,7 @@ def redact(errors: Iterable[pb.StatementError], statements: Iterable[pb.Statemen
         # The position is exact for Execute. A transaction reports 0 for a whole batch.
         own = sql[error.statement : error.statement + 1] if error.statement else sql
         if not _SAFE_CODES.fullmatch(error.name) and not _is_mistake(error.message, own):
-            error.message, error.offset = f"{error.name}: {WITHHELD}", -1
+            error.message, error.offset = f"{error.name}: {WITHHELD_MESSAGE}", -1
 
 
 def _is_mistake(message: str, statements: list[str]) -> bool:

@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 import msgpack
 
-from dqlite_py.auth.book import AuthBook
+from dqlite_py.auth.book import AuthCache
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import (
     DqliteError,
@@ -33,42 +33,52 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.replica.scratch import Scratch
-from dqlite_py.replica.write_turns import Transaction
+from dqlite_py.replica.scratch import ScratchDirectory
+from dqlite_py.replica.write_turns import InteractiveTransaction
 from dqlite_py.sql import keys, values
-from dqlite_py.sql.access import own_write_applied, packed_caller, require_write
+from dqlite_py.sql.access import require_write_permission, unpack_caller, wait_for_own_write
 from dqlite_py.sql.admission import tenant_of
-from dqlite_py.sql.clients import Looking
-from dqlite_py.sql.limits import SqlLimits, Work
-from dqlite_py.sql.machine import DEFECTS, Outcome, defect
-from dqlite_py.sqlite.replacement import Replacement
-from dqlite_py.sqlite.restore import BUSY, UPLOAD, Image, refused, refusing
+from dqlite_py.sql.clients import PollWhileWaiting
+from dqlite_py.sql.limits import CpuDeadline, SqlLimits
+from dqlite_py.sql.machine import BUG_EXCEPTIONS, SqlOutcome, report_bug
+from dqlite_py.sqlite.replacement import ReplacementSource
+from dqlite_py.sqlite.restore import (
+    SQLITE_BUSY,
+    UPLOAD_FILE,
+    RestoreImage,
+    as_restore_errors,
+    restore_error,
+)
 from dqlite_py.sqlite.statements import (
-    BUSY_SNAPSHOT,
-    ERROR,
-    FULL,
-    MISUSE,
-    TOO_LARGE,
+    SQLITE_BUSY_SNAPSHOT,
+    SQLITE_ERROR,
+    SQLITE_FULL,
+    SQLITE_MISUSE,
+    SQLITE_TOOBIG,
     StatementError,
 )
 
 T = TypeVar("T")
-STEP: Final = "sql.restore"
-ABORT: Final = "sql.restore.abort"
-UPLOADS_MAX: Final = 8  # concurrent uploads on the leader; each has a thread
-IDLE_S: Final = 90.0  # then the leader deletes the upload
+RESTORE_STEP_CALL: Final = "sql.restore"
+RESTORE_ABORT_CALL: Final = "sql.restore.abort"
+MAX_UPLOADS: Final = 8  # concurrent uploads on the leader; each has a thread
+UPLOAD_IDLE_TIMEOUT_S: Final = 90.0  # then the leader deletes the upload
 _SLOWEST_BYTES_PER_S: Final = 1 << 20  # time limits grow with the file at this rate
 _SHORT_CALL_S: Final = 1.0
 _ID_BYTES: Final = 16
 
 
-class _Spooled:
+class _SpooledUpload:
     """The state and temporary file of one upload on the leader."""
 
     def __init__(
-        self, begin: pb.RestoreRequest.Begin, scratch: Scratch, page_size: int, tenant: Tenant
+        self,
+        begin: pb.RestoreRequest.Begin,
+        scratch: ScratchDirectory,
+        page_size: int,
+        tenant: Tenant,
     ) -> None:
         self.tenant = tenant
         self.begin = begin
@@ -77,16 +87,16 @@ class _Spooled:
         self.size_bytes = 0
         self.digest = sha256()
         self.expiry: asyncio.TimerHandle | None = None
-        self.work: Work | None = None  # set once the commit has begun
+        self.cpu_deadline: CpuDeadline | None = None  # set once the commit has begun
 
     def create(self) -> None:
         """(worker) Create the empty file. Raises StatementError."""
-        with refusing():
-            self.scratch.create(UPLOAD).close()
+        with as_restore_errors():
+            self.scratch.create(UPLOAD_FILE).close()
 
     def append(self, data: bytes) -> None:
         """(worker) Append a chunk to the file. Raises StatementError."""
-        with refusing(), closing(self.scratch.open(UPLOAD)) as file:
+        with as_restore_errors(), closing(self.scratch.open(UPLOAD_FILE)) as file:
             file.pwrite(data, self.size_bytes)
         self.digest.update(data)
         self.size_bytes += len(data)
@@ -95,12 +105,12 @@ class _Spooled:
         """Raise StatementError unless the upload is the file that the client described."""
         if self.begin.size_bytes not in (0, self.size_bytes):
             sizes = f"{self.size_bytes} bytes were uploaded, {self.begin.size_bytes} announced"
-            raise refused(ERROR, sizes)
+            raise restore_error(SQLITE_ERROR, sizes)
         if commit.sha256 not in (b"", self.digest.digest()):
-            raise refused(ERROR, "the upload does not match its SHA-256")
+            raise restore_error(SQLITE_ERROR, "the upload does not match its SHA-256")
 
 
-class Restores:
+class RestoreService:
     """The leader's side of database restores: it receives uploads and commits them.
 
     Event loop only.
@@ -109,28 +119,28 @@ class Restores:
     def __init__(
         self,
         replica: Replica,
-        book: AuthBook,
+        auth_cache: AuthCache,
         limits: SqlLimits,
-        waiting: Looking,
+        waiting: PollWhileWaiting,
         *,
         new_id: Callable[[int], bytes],
         request_timeout_s: float,
     ) -> None:
         """``waiting`` is entered while a restore waits for the writer of a database."""
         self._replica = replica
-        self._book = book
+        self._auth_cache = auth_cache
         self._limits = limits
         self._waiting = waiting
         self._new_id = new_id
         self._timeout_s = request_timeout_s
-        self._uploads: dict[bytes, _Spooled] = {}
-        replica.register_call(STEP, self._serve_step)
-        replica.register_call(ABORT, self._serve_abort)
+        self._uploads: dict[bytes, _SpooledUpload] = {}
+        replica.register_call(RESTORE_STEP_CALL, self._serve_step)
+        replica.register_call(RESTORE_ABORT_CALL, self._serve_abort)
 
-    def upload(self) -> Upload:
+    def create_proxy(self) -> RestoreProxy:
         """Return a proxy for a new restore by a client of this member."""
-        longest_s = self._timeout_s + self._limits.idle_s + self._limits.statements_s
-        return Upload(self._replica, self._new_id(_ID_BYTES), self._timeout_s, longest_s)
+        longest_s = self._timeout_s + self._limits.transaction_idle_s + self._limits.write_cpu_s
+        return RestoreProxy(self._replica, self._new_id(_ID_BYTES), self._timeout_s, longest_s)
 
     async def _serve_step(self, payload: bytes) -> bytes:
         """Return this member's id, its applied index and the response to one request."""
@@ -140,11 +150,11 @@ class Restores:
             if not self._replica.is_leader:
                 raise NotLeader
             if request.HasField("begin"):
-                await self._begin(upload_id, request.begin, packed_caller(caller))
-            response = await self._continue(upload_id, request, packed_caller(caller))
+                await self._begin(upload_id, request.begin, unpack_caller(caller))
+            response = await self._continue(upload_id, request, unpack_caller(caller))
         except StatementError as error:
             self._discard(upload_id)
-            response = pb.RestoreResponse(error=values.statement_error(error))
+            response = pb.RestoreResponse(error=values.encode_error(error))
         replica, serialized = self._replica, response.SerializeToString()
         packed: bytes = msgpack.packb([replica.member_id, replica.applied_index, serialized])
         return packed
@@ -153,17 +163,19 @@ class Restores:
         self, upload_id: bytes, begin: pb.RestoreRequest.Begin, caller: Caller | None
     ) -> None:
         databases = self._replica.databases
-        await self._replica.barrier()
-        require_write(await self._book.known(), caller, begin.database)
+        await self._replica.read_barrier()
+        require_write_permission(await self._auth_cache.committed_state(), caller, begin.database)
         page_size, _ = await databases.read(begin.database, _page_size)
         # Unless it has many free pages, the file is rebuilt at about its size.
         await self._replica.require_space(begin.size_bytes)
-        tenant, free = tenant_of(caller, begin.database), UPLOADS_MAX - len(self._uploads)
+        tenant, free = tenant_of(caller, begin.database), MAX_UPLOADS - len(self._uploads)
         of_user = sum(one.tenant.user == tenant.user for one in self._uploads.values())
         if free <= 0 or (tenant.user and of_user >= free):  # leave slots for other users
             raise TooManyRequests
         self._discard(upload_id)
-        self._uploads[upload_id] = _Spooled(begin, databases.scratch(), page_size, tenant)
+        self._uploads[upload_id] = _SpooledUpload(
+            begin, databases.new_scratch_directory(), page_size, tenant
+        )
 
     async def _continue(
         self, upload_id: bytes, request: pb.RestoreRequest, caller: Caller | None
@@ -174,29 +186,29 @@ class Restores:
         if upload.expiry is not None:
             upload.expiry.cancel()
         loop = asyncio.get_running_loop()
-        upload.expiry = loop.call_later(IDLE_S, self._discard, upload_id)
+        upload.expiry = loop.call_later(UPLOAD_IDLE_TIMEOUT_S, self._discard, upload_id)
         if not request.HasField("commit"):
             is_first = request.HasField("begin")
             job = upload.create if is_first else partial(upload.append, request.data)
             await upload.scratch.run(job)
             return pb.RestoreResponse(received_bytes=upload.size_bytes)
         # A refusal here keeps the upload: the caller may authenticate again and repeat the commit.
-        state = await self._book.known()
-        require_write(state, caller, upload.begin.database)
+        state = await self._auth_cache.committed_state()
+        require_write_permission(state, caller, upload.begin.database)
         if upload_id not in self._uploads:
             raise NotLeader
         upload.expiry.cancel()
         try:
             upload.verify(request.commit)
-            version = await self._commit(upload, keys.owner(state, caller))
+            version = await self._commit(upload, keys.record_owner(state, caller))
         finally:
             self._discard(upload_id)
         return pb.RestoreResponse(version=version, received_bytes=upload.size_bytes)
 
     async def _serve_abort(self, upload_id: bytes) -> bytes:
         upload = self._uploads.get(upload_id)
-        if upload is not None and upload.work is not None:
-            upload.work.stopped = True  # the commit still uses the files, and deletes them
+        if upload is not None and upload.cpu_deadline is not None:
+            upload.cpu_deadline.stopped = True  # the commit still uses the files, and deletes them
         else:
             self._discard(upload_id)
         return b""
@@ -206,56 +218,60 @@ class Restores:
         if upload is not None:
             if upload.expiry is not None:
                 upload.expiry.cancel()
-            if upload.work is not None:
-                upload.work.stopped = True
+            if upload.cpu_deadline is not None:
+                upload.cpu_deadline.stopped = True
             upload.scratch.close()
 
     # --- committing -----------------------------------------------------------------------------
-    async def _commit(self, upload: _Spooled, user: str) -> int:
+    async def _commit(self, upload: _SpooledUpload, user: str) -> int:
         """Replace the database with the upload; return the new version."""
-        limit_s = self._limits.statements_s + upload.size_bytes / _SLOWEST_BYTES_PER_S
-        work = upload.work = Work(0, limit_s, tenant=upload.tenant.name)
-        image = Image(upload.scratch, work.is_over, work)
+        limit_s = self._limits.write_cpu_s + upload.size_bytes / _SLOWEST_BYTES_PER_S
+        cpu_deadline = upload.cpu_deadline = CpuDeadline(0, limit_s, tenant=upload.tenant.name)
+        image = RestoreImage(upload.scratch, cpu_deadline.is_expired, cpu_deadline)
 
         def prepare() -> int:
-            work.begin()
-            return _contained(partial(image.prepare, upload.page_size))
+            cpu_deadline.start()
+            return _catch_bugs(partial(image.prepare, upload.page_size))
 
         size_bytes = await upload.scratch.run(prepare)
         await self._replica.require_space(size_bytes)
-        held = await self._hold(upload.begin.database)
-        last = partial(_replacement, upload, user, image, held, work)
+        transaction = await self._acquire_writer(upload.begin.database)
+        last = partial(_replacement, upload, user, image, transaction, cpu_deadline)
         try:
-            outcome = await held.replace(lambda session: _contained(partial(last, session)))
+            outcome = await transaction.commit_replacement(
+                lambda session: _catch_bugs(partial(last, session))
+            )
         except TransactionEnded:
             raise NotLeader from None
         except RequestTooLarge:
-            raise refused(FULL, "the leader's disk is full") from None
+            raise restore_error(SQLITE_FULL, "the leader's disk is full") from None
         version: int = outcome.response.version
         return version
 
-    async def _hold(self, name: str) -> Transaction:
+    async def _acquire_writer(self, name: str) -> InteractiveTransaction:
         """Acquire a database's write lock, waiting as long as an idle transaction may hold it."""
-        for _ in range(1 + math.ceil(self._limits.idle_s / self._timeout_s)):
+        for _ in range(1 + math.ceil(self._limits.transaction_idle_s / self._timeout_s)):
             try:
                 with self._waiting:
-                    return await self._replica.databases.hold(name, self._limits.idle_s)
+                    return await self._replica.databases.begin_transaction(
+                        name, self._limits.transaction_idle_s
+                    )
             except (LeaderChanged, TransactionEnded):
                 raise NotLeader from None
             except RequestTimeout:
                 continue
-        raise refused(BUSY, "the database is locked by another writer")
+        raise restore_error(SQLITE_BUSY, "the database is locked by another writer")
 
 
-def _contained(job: Callable[[], T]) -> T:
+def _catch_bugs(job: Callable[[], T]) -> T:
     """Run a job on an upload. If the file triggers a bug, fail the restore and not the server."""
     try:
         return job()
-    except DEFECTS as error:
-        raise defect(error) from error
+    except BUG_EXCEPTIONS as error:
+        raise report_bug(error) from error
 
 
-def _page_size(session: Session) -> int:
+def _page_size(session: SqlConnection) -> int:
     return int(next(iter(session.execute("PRAGMA page_size")))[0])
 
 
@@ -264,36 +280,45 @@ def _mib(size_bytes: float) -> str:
 
 
 def _replacement(
-    upload: _Spooled, user: str, image: Image, held: Transaction, work: Work, session: Session
-) -> tuple[Outcome, Replacement | None]:
+    upload: _SpooledUpload,
+    user: str,
+    image: RestoreImage,
+    transaction: InteractiveTransaction,
+    cpu_deadline: CpuDeadline,
+    session: SqlConnection,
+) -> tuple[SqlOutcome, ReplacementSource | None]:
     """(writer) Return the outcome and the new pages; no pages if this restore has run before."""
-    database, key = held.database, upload.begin.idempotency_key
-    newest = database.newest_frames
+    database, key = transaction.database, upload.begin.idempotency_key
+    newest = database.last_write_index
     if key:
         fingerprint = upload.digest.digest()
-        if (known := keys.find(session, key, fingerprint, user)) is not None:
-            return Outcome(pb.ExecuteResponse(), writes=False, repeats=known[0]), None
-        keys.store(session, key, newest, fingerprint, b"", user)
+        if (known := keys.find_record(session, key, fingerprint, user)) is not None:
+            return SqlOutcome(
+                pb.ExecuteResponse(), may_have_written=False, original_index=known[0]
+            ), None
+        keys.store_record(session, key, newest, fingerprint, b"", user)
     if upload.begin.HasField("expected_version") and upload.begin.expected_version != 2 * newest:
-        raise refused(BUSY_SNAPSHOT, "the database has changed since it was read")
-    work.begin()
-    if work.stopped or _page_size(session) != upload.page_size:
-        raise refused(ERROR, "the restore was cancelled, or the database was created again")
-    keys.before_copy(session)
-    size_bytes = image.take_over_state(session)
+        raise restore_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
+    cpu_deadline.start()
+    if cpu_deadline.stopped or _page_size(session) != upload.page_size:
+        raise restore_error(
+            SQLITE_ERROR, "the restore was cancelled, or the database was created again"
+        )
+    keys.prepare_table_for_copy(session)
+    size_bytes = image.copy_server_tables(session)
     own_bytes = size_bytes - keys.stored_bytes(session)
     if 0 < database.quota_bytes < own_bytes and size_bytes > database.size_bytes:
         sizes = f"it needs {own_bytes} bytes, and the database may have {database.quota_bytes}"
-        raise refused(FULL, f"{sizes}; raise the quota first")
-    if size_bytes > held.max_replacement_bytes:
-        sizes = f"it needs {_mib(size_bytes)}, and the limit is {_mib(held.max_replacement_bytes)}"
+        raise restore_error(SQLITE_FULL, f"{sizes}; raise the quota first")
+    if size_bytes > transaction.max_replacement_bytes:
+        sizes = f"it needs {_mib(size_bytes)}, and the limit is {_mib(transaction.max_replacement_bytes)}"
         remedy = "Run `dqlite-py status --cluster`, then start, upgrade or remove that server"
-        raise refused(TOO_LARGE, f"{sizes} while a server is missing or older", remedy)
-    held.reserve_space(size_bytes)
-    return Outcome(pb.ExecuteResponse(), writes=True, tables=None), image.pages
+        raise restore_error(SQLITE_TOOBIG, f"{sizes} while a server is missing or older", remedy)
+    transaction.reserve_space(size_bytes)
+    return SqlOutcome(pb.ExecuteResponse(), may_have_written=True, tables=None), image.read_chunks
 
 
-class Upload:
+class RestoreProxy:
     """A proxy that forwards the requests of one restore to the leader. Event loop only."""
 
     def __init__(
@@ -308,20 +333,24 @@ class Upload:
         self._received_bytes = 0
 
     @property
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         """Whether the restore has begun and accepts further requests."""
         return bool(self._leader_id)
 
-    async def step(self, request: pb.RestoreRequest, caller: Caller | None) -> pb.RestoreResponse:
+    async def forward(
+        self, request: pb.RestoreRequest, caller: Caller | None
+    ) -> pb.RestoreResponse:
         """Forward a request and return the leader's response.
 
         Raises DatabaseNotFound, an AuthRefusal, InvalidKey, TooManyRequests, NoLeader if the upload
         was lost with its leader and had no effect, or OutcomeUnknown.
         """
         kind = request.WhichOneof("request")
-        if kind not in (("data", "commit") if self.open else ("begin",)):
+        if kind not in (("data", "commit") if self.is_open else ("begin",)):
             await self.abort()
-            return _refusal(MISUSE, "the requests must be one begin, the data, and one commit")
+            return _error_response(
+                SQLITE_MISUSE, "the requests must be one begin, the data, and one commit"
+            )
         payload = msgpack.packb([caller, self._id, request.SerializeToString()])
         try:
             packed = await self._send(payload, commits=kind == "commit")
@@ -329,7 +358,7 @@ class Upload:
             if not error.detail.startswith("unknown call "):
                 raise
             remedy = "upgrade it, or move the leadership with `dqlite-py leader move`"
-            return _refusal(ERROR, f"the leader runs an older release; {remedy}")
+            return _error_response(SQLITE_ERROR, f"the leader runs an older release; {remedy}")
         except (NotLeader, PeerUnreachable):
             raise NoLeader from None
         leader_id, index, data = msgpack.unpackb(packed)
@@ -337,24 +366,26 @@ class Upload:
         self._leader_id = 0 if response.version or response.HasField("error") else leader_id
         self._received_bytes = response.received_bytes
         if response.version:
-            await own_write_applied(self._replica, index, self._timeout_s)
+            await wait_for_own_write(self._replica, index, self._timeout_s)
         return response
 
     def _send(self, payload: bytes, *, commits: bool) -> Awaitable[bytes]:
-        if not self.open:
-            return self._replica.call_leader(STEP, payload, self._timeout_s)
-        timeout_s = IDLE_S
+        if not self.is_open:
+            return self._replica.call_leader(RESTORE_STEP_CALL, payload, self._timeout_s)
+        timeout_s = UPLOAD_IDLE_TIMEOUT_S
         if commits:
             timeout_s = self._commit_timeout_s + 2 * self._received_bytes / _SLOWEST_BYTES_PER_S
-        return self._replica.call_member(self._leader_id, STEP, payload, timeout_s)
+        return self._replica.call_member(self._leader_id, RESTORE_STEP_CALL, payload, timeout_s)
 
     async def abort(self) -> None:
         """Make the leader delete an unfinished upload. Does nothing after the last response."""
         leader_id, self._leader_id = self._leader_id, 0
         if leader_id:
             with suppress(DqliteError):  # the upload then expires on the leader
-                await self._replica.call_member(leader_id, ABORT, self._id, _SHORT_CALL_S)
+                await self._replica.call_member(
+                    leader_id, RESTORE_ABORT_CALL, self._id, _SHORT_CALL_S
+                )
 
 
-def _refusal(code: int, reason: str) -> pb.RestoreResponse:
-    return pb.RestoreResponse(error=values.statement_error(refused(code, reason)))
+def _error_response(code: int, reason: str) -> pb.RestoreResponse:
+    return pb.RestoreResponse(error=values.encode_error(restore_error(code, reason)))

@@ -22,51 +22,51 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.loop.answers import Answer
-from dqlite_py.loop.askers import ASKER, is_behind
+from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.askers import CURRENT_CLIENT, is_backpressured
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import reads, values
-from dqlite_py.sql.limits import Work
-from dqlite_py.sqlite.statements import ANYBODYS, look
-from dqlite_py.sqlite.touched import Tables
+from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sqlite.statements import DEFAULT_CONNECTION_STATE, run_direct_query
+from dqlite_py.sqlite.touched import TableSet
 
-TURN_S: Final = 0.002  # after this, no further query starts in the same iteration
-ASKED_S: Final = 0.0005  # charged if a query reaches the progress handler
-SLOW_S: Final = 0.002  # a slower query may have read its pages from the disk
-PROOFS: Final = 1  # short runs on a thread before the first inline run
-PROOFS_AGAIN: Final = 100
-KNOWN_MAX: Final = 1024
-THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # for non-Linux
-TEXT_MAX: Final = 4096
-STATEMENT_BYTES_MAX: Final = 64 << 10  # decoding the parameters takes time too
+ITERATION_BUDGET_S: Final = 0.002  # after this, no further query starts in the same iteration
+LONG_QUERY_COST_S: Final = 0.0005  # charged if a query reaches the progress handler
+SLOW_QUERY_S: Final = 0.002  # a slower query may have read its pages from the disk
+TRIAL_RUNS: Final = 1  # short runs on a thread before the first inline run
+TRIAL_RUNS_AFTER_SLOW: Final = 100
+MAX_PROFILED_QUERIES: Final = 1024
+RUSAGE_SCOPE: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)  # for non-Linux
+MAX_SQL_CHARS: Final = 4096
+MAX_STATEMENT_BYTES: Final = 64 << 10  # decoding the parameters takes time too
 # CPU time is measured for this long after a slow query; it costs a system call per query.
-MEASURING_S: Final = 10.0
+CPU_SAMPLING_PERIOD_S: Final = 10.0
 BACKOFF_FACTOR: Final = 50  # limits slow queries to 2% of the event loop's time
 
 
-class NotNow(Exception):
+class NeedsReaderThread(Exception):
     """The query cannot run inline on the event loop and must be sent to a reader thread."""
 
 
-class _Asked(NamedTuple):
+class _QueuedQuery(NamedTuple):
     request: pb.QueryRequest
-    answer: Answer[pb.QueryResponse]
-    passed: Answer[None] | None  # the read barrier, if the read is linearizable
-    asker: object | None
+    promise: Promise[pb.QueryResponse]
+    barrier: Promise[None] | None  # the read barrier, if the read is linearizable
+    client: object | None
 
 
-class _Text:
+class _QueryProfile:
     """The state that decides whether one SQL text may run inline on one database."""
 
-    __slots__ = ("magnitude", "proofs")
+    __slots__ = ("size_bits", "trials_left")
 
     def __init__(self) -> None:
-        self.proofs = PROOFS
-        self.magnitude = -1  # bit length of the database's size at the last check
+        self.trials_left = TRIAL_RUNS
+        self.size_bits = -1  # bit length of the database's size at the last check
 
 
-class ShortQueries:
+class InlineQueryRunner:
     """The runner of short queries on the event loop. Event loop only.
 
     ``try_run_now`` runs a query immediately. ``submit`` queues it for a later iteration of the
@@ -74,69 +74,73 @@ class ShortQueries:
     """
 
     def __init__(
-        self, replica: Replica, now_s: Callable[[], float], is_open: Callable[[], bool]
+        self, replica: Replica, now_s: Callable[[], float], is_auth_off: Callable[[], bool]
     ) -> None:
         """``is_auth_off`` returns whether authentication is off, so that every client may read."""
         self._replica = replica
-        self._is_open = is_open
+        self._is_auth_off = is_auth_off
         self._now_s = now_s
         # Keyed by database and SQL text, with the most recently used last.
-        self._texts: dict[tuple[str, str], _Text] = {}
-        self._waiting: deque[_Asked] = deque()
+        self._profiles: dict[tuple[str, str], _QueryProfile] = {}
+        self._waiting: deque[_QueuedQuery] = deque()
         self._scheduled = False
         self._runs_long = False
-        self._work: Work | None = None  # for the running query; created lazily
+        self._cpu_deadline: CpuDeadline | None = None  # for the running query; created lazily
         self._blocks_read = 0
         self._backoff_until_s = self._measures_until_s = 0.0
-        self._taken_s = self._looked_s = 0.0  # recent loop time used by try_run_now
+        self._used_s = self._accounted_at_s = 0.0  # recent loop time used by try_run_now
         self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
 
-    def proved(self, request: pb.QueryRequest) -> None:
+    def record_short_run(self, request: pb.QueryRequest) -> None:
         """Record that a query has finished quickly on a reader thread, which is its trial run."""
-        texts, key = self._texts, (request.database, request.statement.sql)
-        if len(key[1]) > TEXT_MAX or "data_version" in key[1].lower():
+        profiles, key = self._profiles, (request.database, request.statement.sql)
+        if len(key[1]) > MAX_SQL_CHARS or "data_version" in key[1].lower():
             return  # this path does not pass the version to SQLite
-        known = texts.pop(key, None) or _Text()
-        self._look_at_size(known, request.database)
-        known.proofs = max(0, known.proofs - 1)
-        texts[key] = known
-        if len(texts) > KNOWN_MAX:
-            del texts[next(iter(texts))]
+        profile = profiles.pop(key, None) or _QueryProfile()
+        self._check_growth(profile, request.database)
+        profile.trials_left = max(0, profile.trials_left - 1)
+        profiles[key] = profile
+        if len(profiles) > MAX_PROFILED_QUERIES:
+            del profiles[next(iter(profiles))]
 
-    def _look_at_size(self, known: _Text, name: str) -> None:
+    def _check_growth(self, profile: _QueryProfile, name: str) -> None:
         """Require a new trial run if the database has doubled, because count(*) grows with it."""
         magnitude = self._replica.databases.size_bytes(name).bit_length()
-        if magnitude != known.magnitude:
-            known.magnitude, known.proofs = magnitude, max(PROOFS, known.proofs)
+        if magnitude != profile.size_bits:
+            profile.size_bits, profile.trials_left = magnitude, max(TRIAL_RUNS, profile.trials_left)
 
-    def takes(self, request: pb.QueryRequest) -> bool:
+    def is_eligible(self, request: pb.QueryRequest) -> bool:
         """Return whether a query may run inline on the event loop."""
         name = request.database
-        known = self._texts.get((name, request.statement.sql))
-        if known is None or not request.packs_rows or request.max_rows or request.more:
+        profile = self._profiles.get((name, request.statement.sql))
+        if profile is None or not request.packs_rows or request.max_rows or request.more:
             return False
         if request.connection.qualify_columns:  # only the reader threads implement this
             return False
-        self._look_at_size(known, name)
-        return not known.proofs
+        self._check_growth(profile, name)
+        return not profile.trials_left
 
-    def now(self, request: pb.QueryRequest) -> bytes | None:
+    def try_run_now(self, request: pb.QueryRequest) -> bytes | None:
         """Run a local read immediately and return the encoded response, or None if it must wait.
 
         Queries that run long enough to reach SQLite's progress handler may use at most half of the
         event loop's time this way.
         """
         now_s = self._now_s()
-        self._taken_s = max(0.0, self._taken_s - (now_s - self._looked_s) / 2)
-        self._looked_s = now_s
-        if self._taken_s > TURN_S or not self.takes(request) or is_behind(ASKER.get()):
+        self._used_s = max(0.0, self._used_s - (now_s - self._accounted_at_s) / 2)
+        self._accounted_at_s = now_s
+        if (
+            self._used_s > ITERATION_BUDGET_S
+            or not self.is_eligible(request)
+            or is_backpressured(CURRENT_CLIENT.get())
+        ):
             return None
-        found = self._run_now(request, now_s)
-        if self._work is not None:
-            self._taken_s += ASKED_S
-        if found is None:
+        result = self._run_now(request, now_s)
+        if self._cpu_deadline is not None:
+            self._used_s += LONG_QUERY_COST_S
+        if result is None:
             return None
-        (head, rows), newest = found
+        (head, rows), newest = result
         rest: bytes = pb.QueryResponse(version=2 * newest, packed_rows=rows).SerializeToString()
         return head + rest
 
@@ -149,141 +153,153 @@ class ShortQueries:
         """
         if began_s < self._backoff_until_s:
             return None
-        self._runs_long, self._work = False, None
+        self._runs_long, self._cpu_deadline = False, None
         cpu_s = time.thread_time() if began_s < self._measures_until_s else None
-        found = self._replica.databases.read_now(request.database, partial(self._look, request))
+        result = self._replica.databases.read_inline(
+            request.database, partial(self._query, request)
+        )
         # Wall time alone proves nothing, because other processes may have had the CPU.
-        is_slow = self._now_s() - began_s > SLOW_S
+        is_slow = self._now_s() - began_s > SLOW_QUERY_S
         if is_slow:
-            self._measures_until_s = self._now_s() + MEASURING_S
-            if cpu_s is not None and (used_s := time.thread_time() - cpu_s) > SLOW_S:
+            self._measures_until_s = self._now_s() + CPU_SAMPLING_PERIOD_S
+            if cpu_s is not None and (used_s := time.thread_time() - cpu_s) > SLOW_QUERY_S:
                 self._backoff_until_s = began_s + BACKOFF_FACTOR * used_s
                 self._measures_until_s += BACKOFF_FACTOR * used_s
         if self._runs_long or (is_slow and self._has_read_disk()):
-            known = self._texts.get((request.database, request.statement.sql))
-            if known is not None:
-                known.proofs = PROOFS_AGAIN
-        return None if found is None or found[0] is None else (found[0], found[1])
+            profile = self._profiles.get((request.database, request.statement.sql))
+            if profile is not None:
+                profile.trials_left = TRIAL_RUNS_AFTER_SLOW
+        return None if result is None or result[0] is None else (result[0], result[1])
 
-    def ask(
+    def submit(
         self,
         request: pb.QueryRequest,
-        passed: Answer[None] | None,
-        otherwise: Callable[[], Awaitable[pb.QueryResponse]],
-    ) -> Answer[pb.QueryResponse]:
+        barrier: Promise[None] | None,
+        fallback: Callable[[], Awaitable[pb.QueryResponse]],
+    ) -> Promise[pb.QueryResponse]:
         """Queue a query and return a promise of its response.
 
         ``fallback`` produces the response if the query needs a reader thread. With ``barrier``, the
         query runs while the quorum round is still in flight. Its result is valid if the database is
         unchanged when the barrier completes, because the query could then have run at that moment.
         """
-        answer: Answer[pb.QueryResponse] = Answer()
-        answer.otherwise((NotNow,), otherwise)
-        self._waiting.append(_Asked(request, answer, passed, ASKER.get()))
+        promise: Promise[pb.QueryResponse] = Promise()
+        promise.retry_on((NeedsReaderThread,), fallback)
+        self._waiting.append(_QueuedQuery(request, promise, barrier, CURRENT_CLIENT.get()))
         self._schedule()
-        return answer
+        return promise
 
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
             loop = asyncio.get_running_loop()
-            if self._waiting[0].passed is None:
+            if self._waiting[0].barrier is None:
                 loop.call_soon(self._run)
             else:  # the barrier's messages are sent at the end of the next iteration
                 loop.call_soon(loop.call_soon, self._run)
 
     def _run(self) -> None:
         self._scheduled = False
-        end_s = self._now_s() + TURN_S
+        end_s = self._now_s() + ITERATION_BUDGET_S
         waiting = self._waiting
         for _ in range(len(waiting)):
-            asked = waiting.popleft()
-            if not asked.answer.done():
-                self._serve(asked)
+            queued = waiting.popleft()
+            if not queued.promise.done():
+                self._serve(queued)
             if self._now_s() > end_s:
                 break
         if waiting:
             self._schedule()
 
-    def _serve(self, asked: _Asked) -> None:
-        request, answer, passed, asker = asked
-        if is_behind(asker):  # the client has a backlog of unsent responses
-            answer.set_exception(NotNow())
+    def _serve(self, queued: _QueuedQuery) -> None:
+        request, promise, barrier, client = queued
+        if is_backpressured(client):  # the client has a backlog of unsent responses
+            promise.set_exception(NeedsReaderThread())
             return
         databases, name = self._replica.databases, request.database
         try:
-            found = self._run_now(request, self._now_s())
+            result = self._run_now(request, self._now_s())
         except DqliteError as error:
-            answer.set_exception(error)
+            promise.set_exception(error)
             return
-        if found is None:
-            answer.set_exception(NotNow())
+        if result is None:
+            promise.set_exception(NeedsReaderThread())
             return
-        (head, rows), newest = found
+        (head, rows), newest = result
         response = pb.QueryResponse.FromString(head)
         response.packed_rows, response.version = rows, 2 * newest
-        if passed is None:
-            _give(answer, response)
+        if barrier is None:
+            _resolve(promise, response)
             return
 
-        def confirmed(_: Answer[None]) -> None:
-            if answer.done():
+        def confirmed(_: Promise[None]) -> None:
+            if promise.done():
                 return
-            if passed.error is not None:
-                _give(answer, passed.error)
+            if barrier.error is not None:
+                _resolve(promise, barrier.error)
             else:
                 # Authentication may have been enabled while the barrier was in flight.
-                same = databases.newest(name) == newest and self._is_open()
-                _give(answer, response if same else NotNow())
+                same = databases.last_write_index(name) == newest and self._is_auth_off()
+                _resolve(promise, response if same else NeedsReaderThread())
 
-        passed.add_done_callback(confirmed)
+        barrier.add_done_callback(confirmed)
 
     def _has_read_disk(self) -> bool:
         """Return whether this thread has read from a disk since the previous call."""
-        before, self._blocks_read = self._blocks_read, resource.getrusage(THREAD).ru_inblock
+        before, self._blocks_read = self._blocks_read, resource.getrusage(RUSAGE_SCOPE).ru_inblock
         return self._blocks_read != before
 
-    def _look(self, request: pb.QueryRequest, session: object) -> tuple[bytes, bytes] | None:
+    def _query(self, request: pb.QueryRequest, session: object) -> tuple[bytes, bytes] | None:
         statement = request.statement
         if len(statement.parameters) > 1:
             return None
         self._runs_long = True  # reset below if the result is short
-        if statement.ByteSize() > STATEMENT_BYTES_MAX:
+        if statement.ByteSize() > MAX_STATEMENT_BYTES:
             return None
-        runs = values.parameters(statement)
-        state = values.state(request.connection) if request.HasField("connection") else ANYBODYS
-        found = look(session, statement.sql, runs[0] if runs else (), state, is_late=self._is_late)
-        if found is None:  # SQLite failed the query; a reader thread reports the reason
+        runs = values.decode_parameters(statement)
+        state = (
+            values.decode_connection_state(request.connection)
+            if request.HasField("connection")
+            else DEFAULT_CONNECTION_STATE
+        )
+        result = run_direct_query(
+            session, statement.sql, runs[0] if runs else (), state, is_late=self._is_late
+        )
+        if result is None:  # SQLite failed the query; a reader thread reports the reason
             return None
-        packed = self._pack(found.rows)
-        if len(packed) > reads.SHORT_BYTES:
+        packed = self._pack(result.rows)
+        if len(packed) > reads.MAX_SHORT_RESULT_BYTES:
             return None
         self._runs_long = False
-        return _head(found.columns, found.reads), packed
+        return _encoded_header(result.columns, result.read_tables), packed
 
     def _is_late(self) -> bool:
-        if self._work is None:  # most queries finish before the progress handler runs
-            self._work = Work(0, SLOW_S)
-            self._work.begin()
-        return self._work.is_over()
+        if self._cpu_deadline is None:  # most queries finish before the progress handler runs
+            self._cpu_deadline = CpuDeadline(0, SLOW_QUERY_S)
+            self._cpu_deadline.start()
+        return self._cpu_deadline.is_expired()
 
 
-def _give(answer: Answer[pb.QueryResponse], given: pb.QueryResponse | BaseException) -> None:
-    if isinstance(given, BaseException):
-        answer.set_exception(given)
+def _resolve(promise: Promise[pb.QueryResponse], outcome: pb.QueryResponse | BaseException) -> None:
+    if isinstance(outcome, BaseException):
+        promise.set_exception(outcome)
     else:
-        answer.set_result(given)
-    if answer.deliver is not None:
-        answer.deliver()
+        promise.set_result(outcome)
+    if promise.flush_callbacks is not None:
+        promise.flush_callbacks()
 
 
 @lru_cache(maxsize=256)
-def _head(columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: Tables) -> bytes:
+def _encoded_header(
+    columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: TableSet
+) -> bytes:
     """Return the encoded columns and tables of a response.
 
     Encoding costs more than a row lookup.
     """
     described = [(name, declared or "") for name, declared, *_ in columns]
-    response = pb.QueryResponse(columns=values.columns(described), tables=values.tables(reads))
+    response = pb.QueryResponse(
+        columns=values.encode_columns(described), tables=values.encode_tables(reads)
+    )
     encoded: bytes = response.SerializeToString()
     return encoded

@@ -18,28 +18,20 @@ from dqlite_py.errors import (
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import values
-from dqlite_py.sql.access import (
-    INDEX_BYTES,
-    own_write_applied,
-)
-from dqlite_py.sql.admission import Admission, mark_connection
-from dqlite_py.sql.clients import Clients
-from dqlite_py.sql.keyspace import KEYSPACE
-from dqlite_py.sql.machine import (
-    refusal,
-)
-from dqlite_py.sql.older_leaders import OlderLeader, call_as_connection
-from dqlite_py.sql.transactions import BEGIN, STEP, ended
-from dqlite_py.sqlite.statements import (
-    MISUSE,
-    StatementError,
-)
+from dqlite_py.sql.access import APPLIED_INDEX_BYTES, wait_for_own_write
+from dqlite_py.sql.admission import SqlAdmission, mark_sql_connection
+from dqlite_py.sql.clients import ClientLiveness
+from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
+from dqlite_py.sql.machine import request_error
+from dqlite_py.sql.older_leaders import LegacyLeaderGuard, call_with_connection_state
+from dqlite_py.sql.transactions import BEGIN_CALL, STEP_CALL, rolled_back_response
+from dqlite_py.sqlite.statements import SQLITE_MISUSE, StatementError
 
-_GIVE_UP_S: Final = 1.0
+_ABORT_TIMEOUT_S: Final = 1.0
 _ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())
 
 
-class Conversation:
+class TransactionProxy:
     """A proxy that forwards the requests of one client's transaction to the leader that holds it.
 
     Event loop only.
@@ -48,31 +40,33 @@ class Conversation:
     def __init__(
         self,
         replica: Replica,
-        clients: Clients,
-        admission: Admission,
+        liveness: ClientLiveness,
+        admission: SqlAdmission,
         *,
         timeout_s: float,
         statements_s: float,
     ) -> None:
         """A call may take ``timeout_s``, plus ``statements_s`` if it runs statements."""
         self._replica = replica
-        self._clients = clients
+        self._liveness = liveness
         self._admission = admission
         self._timeout_s = timeout_s
         self._statements_s = statements_s
         self._leader_id = 0
-        self._number = clients.number()
+        self._transaction_id = liveness.new_transaction_id()
         self._open = False
-        self._older: OlderLeader | None = None  # set if the leader runs the first release
+        self._legacy_guard: LegacyLeaderGuard | None = (
+            None  # set if the leader runs the first release
+        )
 
     @property
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         """Whether the transaction has begun and accepts further requests."""
         return self._open
 
     def _set_open(self, value: bool) -> None:
         self._open = value
-        self._clients.set_present(self._number, value)
+        self._liveness.set_connected(self._transaction_id, value)
 
     async def begin(
         self, request: pb.TransactRequest, caller: Caller | None
@@ -82,26 +76,30 @@ class Conversation:
         Raises DatabaseNotFound, InvalidKey, KeyForgotten, an AuthRefusal or OutcomeUnknown.
         """
         if not request.HasField("begin"):
-            error = refusal(MISUSE, "a transaction starts with begin")
-            return pb.TransactResponse(error=values.statement_error(error))
-        if request.begin.database == KEYSPACE:
-            error = refusal(MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit")
-            return pb.TransactResponse(error=values.statement_error(error))
-        payload = msgpack.packb([caller, self._number, request.begin.SerializeToString()])
+            error = request_error(SQLITE_MISUSE, "a transaction starts with begin")
+            return pb.TransactResponse(error=values.encode_error(error))
+        if request.begin.database == KEYSPACE_DATABASE:
+            error = request_error(
+                SQLITE_MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit"
+            )
+            return pb.TransactResponse(error=values.encode_error(error))
+        payload = msgpack.packb([caller, self._transaction_id, request.begin.SerializeToString()])
         response = pb.TransactResponse()
-        mark_connection(caller, request.begin.database)
-        self._clients.set_present(self._number, True)
+        mark_sql_connection(caller, request.begin.database)
+        self._liveness.set_connected(self._transaction_id, True)
         try:
             with self._admission.admit(caller, request.begin.database, len(payload)):
-                answer = await self._call_leader(request.begin, payload)
-            self._leader_id, data = msgpack.unpackb(answer)
+                reply = await self._call_leader(request.begin, payload)
+            self._leader_id, data = msgpack.unpackb(reply)
             response = pb.TransactResponse.FromString(data)
         except StatementError as error:
-            response = pb.TransactResponse(error=values.statement_error(error))
+            response = pb.TransactResponse(error=values.encode_error(error))
         except (OutcomeUnknown, asyncio.CancelledError):
             # The transaction may still begin on the leader, and would then block other writers.
             with suppress(DqliteError):
-                await self._replica.call_leader(STEP, self._packed(_ROLLBACK, None), _GIVE_UP_S)
+                await self._replica.call_leader(
+                    STEP_CALL, self._encode(_ROLLBACK, None), _ABORT_TIMEOUT_S
+                )
             raise
         finally:
             self._set_open(response.open)
@@ -109,14 +107,14 @@ class Conversation:
 
     async def _call_leader(self, begin: pb.TransactRequest.Begin, payload: bytes) -> bytes:
         if not begin.HasField("connection"):  # the client uses an older driver
-            return await self._replica.call_leader(BEGIN, payload, self._timeout_s)
-        wanted = begin.database, begin.connection
-        answer, self._older = await call_as_connection(
-            self._replica, BEGIN, payload, self._timeout_s, *wanted
+            return await self._replica.call_leader(BEGIN_CALL, payload, self._timeout_s)
+        context = begin.database, begin.connection
+        reply, self._legacy_guard = await call_with_connection_state(
+            self._replica, BEGIN_CALL, payload, self._timeout_s, *context
         )
-        return answer
+        return reply
 
-    async def go_on(
+    async def forward(
         self, request: pb.TransactRequest, caller: Caller | None
     ) -> pb.TransactResponse:
         """Forward a request that follows ``begin``, and return the leader's response.
@@ -125,45 +123,45 @@ class Conversation:
         commit raises: OutcomeUnknown, or an AuthRefusal, after which the commit may be retried.
         """
         commits = request.HasField("commit")
-        if self._older is not None and request.HasField("execute"):
+        if self._legacy_guard is not None and request.HasField("execute"):
             try:
-                news = request.connection if request.HasField("connection") else None
-                self._older.check([request.execute.sql], news)
+                connection = request.connection if request.HasField("connection") else None
+                self._legacy_guard.require_supported([request.execute.sql], connection)
             except StatementError as error:
-                return pb.TransactResponse(error=values.statement_error(error), open=True)
+                return pb.TransactResponse(error=values.encode_error(error), open=True)
         try:
-            answer = await self._call(request, caller, self._timeout_s + self._statements_s)
+            reply = await self._call(request, caller, self._timeout_s + self._statements_s)
         except PeerUnreachable:
-            response = ended()
+            response = rolled_back_response()
         except DqliteError as error:
             if commits:
                 self._set_open(not isinstance(error, OutcomeUnknown))
                 raise
-            await self.give_up()  # whatever became of the request, the transaction must end
+            await self.abort()  # whatever became of the request, the transaction must end
             if isinstance(error, PermissionDenied):
                 raise
-            response = ended()
+            response = rolled_back_response()
         else:
             if commits:
-                index = int.from_bytes(answer[:INDEX_BYTES], "big")
-                await own_write_applied(self._replica, index, self._timeout_s)
-            response = pb.TransactResponse.FromString(answer[INDEX_BYTES:])
+                index = int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big")
+                await wait_for_own_write(self._replica, index, self._timeout_s)
+            response = pb.TransactResponse.FromString(reply[APPLIED_INDEX_BYTES:])
         self._set_open(response.open)
         return response
 
-    async def give_up(self) -> None:
+    async def abort(self) -> None:
         """Roll back the transaction if it is open, so that other writers need not wait."""
-        if self.open:
+        if self.is_open:
             self._set_open(False)
             with suppress(DqliteError):  # the leader ends the transaction when another writer waits
-                await self._call(_ROLLBACK, None, _GIVE_UP_S)
+                await self._call(_ROLLBACK, None, _ABORT_TIMEOUT_S)
 
     async def _call(
         self, request: pb.TransactRequest, caller: Caller | None, timeout_s: float
     ) -> bytes:
-        payload = self._packed(request, caller)
-        return await self._replica.call_member(self._leader_id, STEP, payload, timeout_s)
+        payload = self._encode(request, caller)
+        return await self._replica.call_member(self._leader_id, STEP_CALL, payload, timeout_s)
 
-    def _packed(self, request: pb.TransactRequest, caller: Caller | None) -> bytes:
-        packed: bytes = msgpack.packb([caller, self._number, request.SerializeToString()])
+    def _encode(self, request: pb.TransactRequest, caller: Caller | None) -> bytes:
+        packed: bytes = msgpack.packb([caller, self._transaction_id, request.SerializeToString()])
         return packed

@@ -13,8 +13,8 @@ from typing import Final
 
 import msgpack
 
-from dqlite_py.auth.book import AuthBook
-from dqlite_py.auth.grants import Grant
+from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.grants import RevocableGrant
 from dqlite_py.errors import (
     NotLeader,
     RequestTooLarge,
@@ -23,82 +23,82 @@ from dqlite_py.errors import (
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.replica.write_turns import Transaction
+from dqlite_py.replica.write_turns import InteractiveTransaction
 from dqlite_py.sql import keys, values
 from dqlite_py.sql.access import (
-    INDEX_BYTES,
+    APPLIED_INDEX_BYTES,
+    create_write_grant,
     may_read,
-    packed_caller,
-    require_write,
-    write_grant,
+    require_write_permission,
+    unpack_caller,
 )
 from dqlite_py.sql.admission import tenant_of
-from dqlite_py.sql.clients import Clients, Looking
-from dqlite_py.sql.limits import SqlLimits, Work
+from dqlite_py.sql.clients import ClientLiveness, PollWhileWaiting
+from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.machine import (
-    DEFECTS,
-    RESULT_BYTES_MAX,
-    TOO_MUCH,
-    Outcome,
+    BUG_EXCEPTIONS,
+    MAX_RESULT_BYTES,
+    TRANSACTION_TOO_LARGE_MESSAGE,
     SqlMachine,
-    defect,
-    refusal,
-    require_quota,
+    SqlOutcome,
+    enforce_quota,
+    report_bug,
+    request_error,
 )
-from dqlite_py.sql.older_leaders import AS_CONNECTION
-from dqlite_py.sql.writer_shares import WriterShares
+from dqlite_py.sql.older_leaders import CONNECTION_STATE_SUFFIX
+from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.statements import (
-    ENDED,
-    INTERNAL,
-    MISUSE,
-    TOO_LARGE,
+    SQLITE_ABORT_ROLLBACK,
+    SQLITE_INTERNAL,
+    SQLITE_MISUSE,
+    SQLITE_TOOBIG,
     StatementError,
-    Statements,
+    StatementRunner,
 )
-from dqlite_py.sqlite.touched import NONE, Tables, joined
+from dqlite_py.sqlite.touched import NO_TABLES, TableSet, union_tables
 
-BEGIN: Final = "sql.begin"
-STEP: Final = "sql.step"
-PACKED_BYTES_MAX: Final = 16 << 20  # per result; Python needs several times as much
-RETURN_S: Final = 0.2  # time for a client to find the new leader after a failover
+BEGIN_CALL: Final = "sql.begin"
+STEP_CALL: Final = "sql.step"
+MAX_PACKED_RESULT_BYTES: Final = 16 << 20  # per result; Python needs several times as much
+REPLAY_PRIORITY_S: Final = 0.2  # time for a client to find the new leader after a failover
 _BATCH_RESULT_BYTES: Final = 256 << 10
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenTransaction:
     """The leader's state for one open transaction, whose client may be connected to any member."""
 
-    held: Transaction
-    grant: Grant  # closed when the transaction is forgotten
-    name: str
-    key: str
+    writer: InteractiveTransaction
+    grant: RevocableGrant  # closed when the transaction is forgotten
+    database: str
+    idempotency_key: str
     state: ConnectionState | None  # passed to the first statement, then None
-    work: Work
+    cpu_deadline: CpuDeadline
     may_read: bool  # whether the client may receive rows
     packs_rows: bool
     version: int  # the database's version when the transaction began
     is_tentative: bool  # it ends if its first statement does not compile
     user: str = ""  # the owner of the idempotency record
-    writes: bool = False
-    tables: Tables = NONE  # the tables that may have changed
+    has_written: bool = False
+    tables: TableSet = NO_TABLES  # the tables that may have changed
 
-    def news(self, request: pb.TransactRequest) -> ConnectionState | None:
+    def take_connection_state(self, request: pb.TransactRequest) -> ConnectionState | None:
         """Return the client's connection state if it is new with this request, else None."""
         state, self.state = self.state, None
         if request.HasField("connection"):
-            return values.state(request.connection, self.version)
+            return values.decode_connection_state(request.connection, self.version)
         return state
 
-    def wrote(self, tables: Tables) -> None:
+    def record_write(self, tables: TableSet) -> None:
         """Record that the transaction may have changed these tables."""
-        self.writes = True
-        self.tables = joined(self.tables, tables)
+        self.has_written = True
+        self.tables = union_tables(self.tables, tables)
 
 
-class Returning:
+class ReplayPriority:
     """Priority for the replay of the transaction that was open when the leader changed.
 
     New transactions wait briefly. Otherwise they could change the data that the lost transaction
@@ -107,32 +107,32 @@ class Returning:
 
     def __init__(self) -> None:
         self._ends_s = 0.0
-        self._back: dict[str, asyncio.Event] = {}  # by database; set once the replay has begun
+        self._replayed: dict[str, asyncio.Event] = {}  # by database; set once the replay has begun
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
         """Start the period in which replayed transactions have priority."""
-        self._ends_s = asyncio.get_running_loop().time() + RETURN_S
-        self._back.clear()
+        self._ends_s = asyncio.get_running_loop().time() + REPLAY_PRIORITY_S
+        self._replayed.clear()
 
     def leadership_stopped(self) -> None:
         """End the period in which replayed transactions have priority."""
         self._ends_s = 0.0
 
-    async def others_first(self, name: str) -> None:
+    async def wait_for_replay(self, name: str) -> None:
         """Wait until the database's replayed transaction has begun or its priority has ended."""
         left_s = self._ends_s - asyncio.get_running_loop().time()
         if left_s > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
-                    await self._back.setdefault(name, asyncio.Event()).wait()
+                    await self._replayed.setdefault(name, asyncio.Event()).wait()
 
-    def is_back(self, name: str) -> None:
+    def mark_replayed(self, name: str) -> None:
         """Release the transactions that wait for the replay on this database."""
         if asyncio.get_running_loop().time() < self._ends_s:  # otherwise none is waiting
-            self._back.setdefault(name, asyncio.Event()).set()
+            self._replayed.setdefault(name, asyncio.Event()).set()
 
 
-class Transactions:
+class LeaderTransactions:
     """The interactive transactions that this member holds as leader. Event loop only.
 
     The transaction of a client that has vanished stays open until another writer waits for the
@@ -142,263 +142,311 @@ class Transactions:
     def __init__(
         self,
         replica: Replica,
-        book: AuthBook,
-        clients: Clients,
+        auth_cache: AuthCache,
+        liveness: ClientLiveness,
         limits: SqlLimits,
-        shares: WriterShares,
+        shares: WriterFairness,
     ) -> None:
         self._shares = shares
-        self._clients = clients
+        self._liveness = liveness
         self._replica = replica
-        self._book = book
+        self._auth_cache = auth_cache
         self._limits = limits
-        self._open: dict[bytes, _Open] = {}
-        self._wanted: set[bytes] = set()  # transactions that wait to begin and still have a client
-        self._looked_at: set[int] = set()  # members with a liveness poll in flight
-        self._returning = Returning()
+        self._open: dict[bytes, _OpenTransaction] = {}
+        self._queued: set[bytes] = set()  # transactions that wait to begin and still have a client
+        self._polled_members: set[int] = set()  # members with a liveness poll in flight
+        self._replay_priority = ReplayPriority()
         # While a writer waits for a database, this ends the transactions of disconnected clients.
-        self.waiting = Looking(self._end_abandoned)
-        replica.add_leadership_listener(self._returning)
-        replica.register_call(BEGIN, self._begin)
-        replica.register_call(BEGIN + AS_CONNECTION, self._begin)
-        replica.register_call(STEP, self._step)
+        self.liveness_poller = PollWhileWaiting(self._end_abandoned)
+        replica.add_leadership_listener(self._replay_priority)
+        replica.register_call(BEGIN_CALL, self._serve_begin)
+        replica.register_call(BEGIN_CALL + CONNECTION_STATE_SUFFIX, self._serve_begin)
+        replica.register_call(STEP_CALL, self._serve_step)
 
     async def _end_abandoned(self) -> None:
         """End the transactions, open or queued, whose clients have disconnected."""
         by_member: dict[int, list[bytes]] = {}
-        for number in {*self._open, *self._wanted}:
-            by_member.setdefault(self._clients.member_of(number), []).append(number)
+        for transaction_id in {*self._open, *self._queued}:
+            by_member.setdefault(self._liveness.member_of(transaction_id), []).append(
+                transaction_id
+            )
         for member_id, numbers in by_member.items():
-            if not member_id or member_id in self._looked_at:
+            if not member_id or member_id in self._polled_members:
                 continue  # one poll serves all waiters
-            self._looked_at.add(member_id)
+            self._polled_members.add(member_id)
             try:
-                left = await self._clients.left(member_id, numbers)
+                left = await self._liveness.find_disconnected(member_id, numbers)
             finally:
-                self._looked_at.discard(member_id)
-            for number in left:
-                self._wanted.discard(number)
-                self._abandon(number)
-                self._forget(number)
+                self._polled_members.discard(member_id)
+            for transaction_id in left:
+                self._queued.discard(transaction_id)
+                self._abandon(transaction_id)
+                self._forget(transaction_id)
 
-    def _abandon(self, number: bytes) -> None:
+    def _abandon(self, transaction_id: bytes) -> None:
         """Roll a transaction back if it is open. This interrupts its running statement."""
-        if (found := self._open.get(number)) is not None:
-            found.held.abandon()
+        if (transaction := self._open.get(transaction_id)) is not None:
+            transaction.writer.roll_back()
 
-    def _forget(self, number: bytes) -> None:
-        if (found := self._open.pop(number, None)) is not None:
-            found.grant.close()
+    def _forget(self, transaction_id: bytes) -> None:
+        if (transaction := self._open.pop(transaction_id, None)) is not None:
+            transaction.grant.close()
 
-    async def _begin(self, payload: bytes) -> bytes:
+    async def _serve_begin(self, payload: bytes) -> bytes:
         """Begin a transaction for a proxy. Return this member's ID and the response, encoded."""
-        caller, number, data = msgpack.unpackb(payload)
-        asked = pb.TransactRequest.Begin.FromString(data)
-        self._wanted.add(number)  # before any await: the client may abort meanwhile
+        caller, transaction_id, data = msgpack.unpackb(payload)
+        begin = pb.TransactRequest.Begin.FromString(data)
+        self._queued.add(transaction_id)  # before any await: the client may abort meanwhile
         grant = None
         try:
-            state, who = await self._book.known(), packed_caller(caller)
-            require_write(state, who, asked.database)
-            for gone in [key for key, one in self._open.items() if one.held.over]:
+            state, identity = await self._auth_cache.committed_state(), unpack_caller(caller)
+            require_write_permission(state, identity, begin.database)
+            for gone in [key for key, other in self._open.items() if other.writer.has_ended]:
                 self._forget(gone)
-            grant = write_grant(self._book, who, asked.database, partial(self._abandon, number))
-            sees_rows, tenant = may_read(state, who, asked.database), tenant_of(who, asked.database)
-            user = keys.owner(state, who)
-            response = await self._begun(number, asked, sees_rows, grant, tenant, user)
+            grant = create_write_grant(
+                self._auth_cache, identity, begin.database, partial(self._abandon, transaction_id)
+            )
+            sees_rows, tenant = (
+                may_read(state, identity, begin.database),
+                tenant_of(identity, begin.database),
+            )
+            user = keys.record_owner(state, identity)
+            response = await self._open_transaction(
+                transaction_id, begin, sees_rows, grant, tenant, user
+            )
         finally:
-            self._wanted.discard(number)
-            opened = self._open.get(number)
+            self._queued.discard(transaction_id)
+            opened = self._open.get(transaction_id)
             if grant is not None and (opened is None or opened.grant is not grant):
                 grant.close()
-        answer: bytes = msgpack.packb([self._replica.member_id, response.SerializeToString()])
-        return answer
+        reply: bytes = msgpack.packb([self._replica.member_id, response.SerializeToString()])
+        return reply
 
-    async def _hold(self, asked: pb.TransactRequest.Begin, tenant: Tenant) -> Transaction:
+    async def _acquire_writer(
+        self, begin: pb.TransactRequest.Begin, tenant: Tenant
+    ) -> InteractiveTransaction:
         """Wait for the write lock of the database."""
-        limit_s = min(asked.timeout_ms / 1000 or self._limits.idle_s, self._limits.idle_s)
-        if not asked.anew:
-            await self._returning.others_first(asked.database)
+        limit_s = min(
+            begin.timeout_ms / 1000 or self._limits.transaction_idle_s,
+            self._limits.transaction_idle_s,
+        )
+        if not begin.anew:
+            await self._replay_priority.wait_for_replay(begin.database)
         try:
-            with self.waiting:
-                async with self._shares.queue_place(tenant) if tenant.user else nullcontext():
-                    return await self._replica.databases.hold(asked.database, limit_s)
+            with self.liveness_poller:
+                async with (
+                    self._shares.transaction_queue_slot(tenant) if tenant.user else nullcontext()
+                ):
+                    return await self._replica.databases.begin_transaction(begin.database, limit_s)
         finally:
-            if asked.anew:
-                self._returning.is_back(asked.database)
+            if begin.anew:
+                self._replay_priority.mark_replayed(begin.database)
 
-    async def _begun(
+    async def _open_transaction(
         self,
-        number: bytes,
-        asked: pb.TransactRequest.Begin,
+        transaction_id: bytes,
+        begin: pb.TransactRequest.Begin,
         sees_rows: bool,
-        grant: Grant,
+        grant: RevocableGrant,
         tenant: Tenant,
         user: str,
     ) -> pb.TransactResponse:
-        held = await self._hold(asked, tenant)
-        newest, known = held.database.newest_frames, None
+        writer = await self._acquire_writer(begin, tenant)
+        newest, known = writer.database.last_write_index, None
         try:
-            if asked.idempotency_key:
-                known = await held.run(
-                    lambda session: keys.find(session, asked.idempotency_key, b"", user)
+            if begin.idempotency_key:
+                known = await writer.run(
+                    lambda session: keys.find_record(session, begin.idempotency_key, b"", user)
                 )
-            grant.check()
-            if number not in self._wanted:
+            grant.raise_if_revoked()
+            if transaction_id not in self._queued:
                 raise TransactionEnded  # the client aborted while the transaction was queued
         except BaseException:
-            held.abandon()
+            writer.roll_back()
             raise
         if known is not None:  # a transaction with this key has already been committed
-            held.abandon()
+            writer.roll_back()
             return pb.TransactResponse(version=2 * known[0] + 1)
-        self._forget(number)  # the request may have been sent before
-        self._open[number] = _Open(
-            held,
+        self._forget(transaction_id)  # the request may have been sent before
+        self._open[transaction_id] = _OpenTransaction(
+            writer,
             grant,
-            asked.database,
-            asked.idempotency_key,
-            values.writing_state(asked, 2 * newest),
-            Work(0, self._limits.statements_s, tenant=tenant.name),
+            begin.database,
+            begin.idempotency_key,
+            values.decode_write_connection_state(begin, 2 * newest),
+            CpuDeadline(0, self._limits.write_cpu_s, tenant=tenant.name),
             sees_rows,
-            asked.packs_rows,
+            begin.packs_rows,
             2 * newest,
-            asked.implicit,
+            begin.implicit,
             user=user,
         )
-        assert isinstance(held.machine, SqlMachine)
-        holds = bool(asked.reads) and held.machine.changes.hold(asked.reads)
+        assert isinstance(writer.machine, SqlMachine)
+        holds = bool(begin.reads) and writer.machine.write_history.are_reads_current(begin.reads)
         return pb.TransactResponse(version=2 * newest, open=True, reads_hold=holds)
 
-    async def _step(self, payload: bytes) -> bytes:
+    async def _serve_step(self, payload: bytes) -> bytes:
         """Run one request of an open transaction. Return the applied index and the response."""
-        caller, number, data = msgpack.unpackb(payload)
+        caller, transaction_id, data = msgpack.unpackb(payload)
         request = pb.TransactRequest.FromString(data)
-        found = self._open.get(number)
-        if found is None:
-            self._wanted.discard(number)
-            response = ended()
+        transaction = self._open.get(transaction_id)
+        if transaction is None:
+            self._queued.discard(transaction_id)
+            response = rolled_back_response()
         elif request.WhichOneof("request") == "rollback":
-            self._abandon(number)
-            self._forget(number)
+            self._abandon(transaction_id)
+            self._forget(transaction_id)
             response = pb.TransactResponse()
         elif request.WhichOneof("request") == "commit":
             # These checks raise before any effect, so the commit may be retried.
-            require_write(await self._book.known(), packed_caller(caller), found.name)
-            found.grant.check()
-            self._forget(number)
-            response = await self._commit(found)
+            require_write_permission(
+                await self._auth_cache.committed_state(),
+                unpack_caller(caller),
+                transaction.database,
+            )
+            transaction.grant.raise_if_revoked()
+            self._forget(transaction_id)
+            response = await self._commit(transaction)
         else:
-            found.grant.check()
-            response = await self._run(found, request)
-            found.grant.check()
-        index = self._replica.applied_index.to_bytes(INDEX_BYTES, "big")
+            transaction.grant.raise_if_revoked()
+            response = await self._run(transaction, request)
+            transaction.grant.raise_if_revoked()
+        index = self._replica.applied_index.to_bytes(APPLIED_INDEX_BYTES, "big")
         packed: bytes = response.SerializeToString()
         return index + packed
 
-    async def _run(self, found: _Open, request: pb.TransactRequest) -> pb.TransactResponse:
-        held, work = found.held, found.work
-        work.stopped = False  # an earlier interrupt was for a finished statement
+    async def _run(
+        self, transaction: _OpenTransaction, request: pb.TransactRequest
+    ) -> pb.TransactResponse:
+        writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
+        cpu_deadline.stopped = False  # an earlier interrupt was for a finished statement
 
         batch: list[pb.Result] = []  # the results of a batch's successful statements
 
-        def job(session: Session) -> pb.Result | None:
+        def job(session: SqlConnection) -> pb.Result | None:
             try:
-                work.begin()
+                cpu_deadline.start()
                 if not request.HasField("batch"):
-                    return _run_one(session, found, request)
-                _run_batch(session, found, request, batch)
-            except DEFECTS as error:
-                raise defect(error) from error
+                    return _run_one(session, transaction, request)
+                _run_batch(session, transaction, request, batch)
+            except BUG_EXCEPTIONS as error:
+                raise report_bug(error) from error
             return None
 
         try:
-            return pb.TransactResponse(result=await held.run(job), results=batch, open=True)
+            return pb.TransactResponse(result=await writer.run(job), results=batch, open=True)
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
-            if error.code == INTERNAL or found.is_tentative:
-                held.abandon()
-            told = values.statement_error(work.why(error))
-            return pb.TransactResponse(error=told, results=batch, open=not held.over)
+            if error.code == SQLITE_INTERNAL or transaction.is_tentative:
+                writer.roll_back()
+            message = values.encode_error(cpu_deadline.client_error(error))
+            return pb.TransactResponse(error=message, results=batch, open=not writer.has_ended)
         except TransactionEnded:
-            return ended()
+            return rolled_back_response()
         except RequestTooLarge:
-            return ended(TOO_MUCH, TOO_LARGE)
+            return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
 
     def interrupt(self, name: str, key: str) -> None:
         """Interrupt the running statement of the transaction with this idempotency key, if any."""
-        for one in self._open.values():
-            if (one.name, one.key) == (name, key):
-                one.work.stopped = True
+        for transaction in self._open.values():
+            if (transaction.database, transaction.idempotency_key) == (name, key):
+                transaction.cpu_deadline.stopped = True
 
-    async def _commit(self, found: _Open) -> pb.TransactResponse:
-        database = found.held.database
+    async def _commit(self, transaction: _OpenTransaction) -> pb.TransactResponse:
+        database = transaction.writer.database
 
-        def last(session: Session) -> Outcome:
+        def last(session: SqlConnection) -> SqlOutcome:
             try:
-                statements = Statements(session, is_late=bool, result_bytes_max=0, may_write=True)
+                statements = StatementRunner(
+                    session, is_late=bool, max_result_bytes=0, may_write=True
+                )
                 statements.end()
-                machine = found.held.machine
+                machine = transaction.writer.machine
                 assert isinstance(machine, SqlMachine)
-                if found.writes:
-                    sizes = database.quota_bytes, database.size_bytes, statements.log_bytes
-                    require_quota(session, *sizes, deletes=machine.intent.only_deletes)
-                if found.tables is None:
-                    machine.see_schema(session)
-                if found.key:
-                    keys.store(session, found.key, database.newest_frames, b"", b"", found.user)
-            except DEFECTS as error:
-                raise defect(error) from error
-            return Outcome(pb.ExecuteResponse(), found.writes or bool(found.key), found.tables)
+                if transaction.has_written:
+                    sizes = (
+                        database.quota_bytes,
+                        database.size_bytes,
+                        statements.change_log_growth_bytes,
+                    )
+                    enforce_quota(session, *sizes, deletes=machine.write_intent.only_deletes)
+                if transaction.tables is None:
+                    machine.stamp_schema_if_changed(session)
+                if transaction.idempotency_key:
+                    keys.store_record(
+                        session,
+                        transaction.idempotency_key,
+                        database.last_write_index,
+                        b"",
+                        b"",
+                        transaction.user,
+                    )
+            except BUG_EXCEPTIONS as error:
+                raise report_bug(error) from error
+            return SqlOutcome(
+                pb.ExecuteResponse(),
+                transaction.has_written or bool(transaction.idempotency_key),
+                transaction.tables,
+            )
 
         try:
-            outcome = await found.held.commit(last)
+            outcome = await transaction.writer.commit(last)
         except StatementError as error:
-            return pb.TransactResponse(error=values.statement_error(error))
+            return pb.TransactResponse(error=values.encode_error(error))
         except (TransactionEnded, NotLeader):
-            return ended()
+            return rolled_back_response()
         except RequestTooLarge:
-            return ended(TOO_MUCH, TOO_LARGE)
+            return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
         return pb.TransactResponse(version=outcome.response.version)
 
 
-def _run_one(session: Session, found: _Open, request: pb.TransactRequest) -> pb.Result:
+def _run_one(
+    session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest
+) -> pb.Result:
     """(writer) Run a statement or write a blob; raises StatementError."""
-    held, work = found.held, found.work
-    statements = Statements(
+    writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
+    statements = StatementRunner(
         session,
-        is_late=lambda: held.over or work.is_over(),
-        deadline=work,
-        result_bytes_max=PACKED_BYTES_MAX if found.packs_rows else RESULT_BYTES_MAX,
+        is_late=lambda: writer.has_ended or cpu_deadline.is_expired(),
+        deadline=cpu_deadline,
+        max_result_bytes=MAX_PACKED_RESULT_BYTES if transaction.packs_rows else MAX_RESULT_BYTES,
         savepoints=True,
-        shows_rows=found.may_read,
-        state=found.news(request),
+        may_return_rows=transaction.may_read,
+        state=transaction.take_connection_state(request),
         may_write=True,
     )
-    assert isinstance(held.machine, SqlMachine)
-    held.machine.intent.starts(session, statements, request.execute.sql)
+    assert isinstance(writer.machine, SqlMachine)
+    writer.machine.write_intent.before_statement(session, statements, request.execute.sql)
     if request.HasField("write_blob"):
         blob = request.write_blob
-        found.wrote(frozenset((blob.table.lower(),)))
+        transaction.record_write(frozenset((blob.table.lower(),)))
         statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
         return pb.Result(rows_affected=1)
     if not request.HasField("execute"):
-        raise refusal(MISUSE, "a transaction begins once, and a request says what it wants")
+        raise request_error(
+            SQLITE_MISUSE, "a transaction begins once, and a request says what it wants"
+        )
     try:
-        result = statements.run(request.execute.sql, values.parameters(request.execute))
+        result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
     except StatementError:
         if statements.failed_halfway:  # earlier parameter sets have taken effect
-            found.wrote(statements.touched().writes)
-        found.is_tentative = found.is_tentative and not statements.compiles(request.execute.sql)
+            transaction.record_write(statements.table_access().written_tables)
+        transaction.is_tentative = (
+            transaction.is_tentative and not statements.last_statement_compiles(request.execute.sql)
+        )
         raise
-    found.is_tentative = False
-    held.machine.intent.ended(writes=result.writes)
-    if result.writes:
-        found.wrote(result.tables)
-    return values.result(result, packs_rows=found.packs_rows)
+    transaction.is_tentative = False
+    writer.machine.write_intent.after_statement(writes=result.may_have_written)
+    if result.may_have_written:
+        transaction.record_write(result.written_tables)
+    return values.encode_result(result, packs_rows=transaction.packs_rows)
 
 
 def _run_batch(
-    session: Session, found: _Open, request: pb.TransactRequest, results: list[pb.Result]
+    session: SqlConnection,
+    transaction: _OpenTransaction,
+    request: pb.TransactRequest,
+    results: list[pb.Result],
 ) -> None:
     """(writer) Run a batch of statements and append their results, until these get too large.
 
@@ -408,19 +456,19 @@ def _run_batch(
     size_bytes = 0
     for statement in request.batch.statements:
         single = pb.TransactRequest(execute=statement, connection=connection)
-        results.append(_run_one(session, found, single))
+        results.append(_run_one(session, transaction, single))
         connection = None
         size_bytes += results[-1].ByteSize()
-        if size_bytes > _BATCH_RESULT_BYTES or found.held.over:
+        if size_bytes > _BATCH_RESULT_BYTES or transaction.writer.has_ended:
             return
 
 
-def ended(
-    reason: str = "others waited, or its leader is gone", code: int = ENDED
+def rolled_back_response(
+    reason: str = "others waited, or its leader is gone", code: int = SQLITE_ABORT_ROLLBACK
 ) -> pb.TransactResponse:
     """Return the response to a request whose transaction has been rolled back.
 
     The default ``code`` promises the client that the transaction may succeed if it is retried.
     """
-    error = refusal(code, f"the transaction was rolled back: {reason}")
-    return pb.TransactResponse(error=values.statement_error(error))
+    error = request_error(code, f"the transaction was rolled back: {reason}")
+    return pb.TransactResponse(error=values.encode_error(error))

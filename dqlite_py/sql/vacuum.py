@@ -12,45 +12,48 @@ from dataclasses import replace
 from typing import Final
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.machine import Asked, Outcome
-from dqlite_py.sqlite.guard import as_meant_here
-from dqlite_py.sqlite.statements import FULL, StatementError
+from dqlite_py.sql.machine import SqlCommand, SqlOutcome
+from dqlite_py.sqlite.guard import rewrite_for_replication
+from dqlite_py.sqlite.statements import SQLITE_FULL, StatementError
 
-Submit = Callable[[Asked], Awaitable[Outcome]]
-_STEP_PAGES_MAX: Final = 512  # half of the writer's page cache
+SubmitCommand = Callable[[SqlCommand], Awaitable[SqlOutcome]]
+_MAX_STEP_PAGES: Final = 512  # half of the writer's page cache
 
 
 def is_vacuum(request: pb.ExecuteRequest) -> bool:
     """Return whether a request is a VACUUM and nothing else."""
     statements = request.statements
-    return len(statements) == 1 and as_meant_here(statements[0].sql) == "PRAGMA incremental_vacuum"
+    return (
+        len(statements) == 1
+        and rewrite_for_replication(statements[0].sql) == "PRAGMA incremental_vacuum"
+    )
 
 
-async def vacuum_in_steps(submit: Submit, asked: Asked) -> Outcome:
+async def vacuum_in_steps(submit: SubmitCommand, command: SqlCommand) -> SqlOutcome:
     """Free pages in small transactions, then run the VACUUM ``command``, which has little left to
     do.
 
     Exceptions of ``submit`` propagate.
     """
-    step_pages = _STEP_PAGES_MAX
-    left_pages = await _step(submit, asked)
+    step_pages = _MAX_STEP_PAGES
+    left_pages = await _step(submit, command)
     while left_pages > 0:
         try:
             # Pages that other writers free meanwhile are left to the final VACUUM.
-            left_pages = min(left_pages - step_pages, await _step(submit, asked, step_pages))
+            left_pages = min(left_pages - step_pages, await _step(submit, command, step_pages))
         except StatementError as error:
-            if error.code != FULL or step_pages == 1:
+            if error.code != SQLITE_FULL or step_pages == 1:
                 raise
             step_pages //= 2
-    return await submit(asked)
+    return await submit(command)
 
 
-async def _step(submit: Submit, asked: Asked, pages: int = 0) -> int:
+async def _step(submit: SubmitCommand, command: SqlCommand, pages: int = 0) -> int:
     """Remove up to ``pages`` free pages from the database; return how many free pages remain."""
-    request = pb.ExecuteRequest(database=asked.request.database)
+    request = pb.ExecuteRequest(database=command.request.database)
     if pages:
         request.statements.add(sql=f"PRAGMA incremental_vacuum({pages})")
     request.statements.add(sql="PRAGMA freelist_count")
-    outcome = await submit(replace(asked, request=request, may_read=True, memory=None))
+    outcome = await submit(replace(command, request=request, may_read=True, memory=None))
     free_pages: int = outcome.response.results[-1].rows[0].values[0].integer
     return free_pages

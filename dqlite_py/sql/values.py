@@ -10,30 +10,30 @@ import msgpack
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.statements import (
-    ANYBODYS,
+    DEFAULT_CONNECTION_STATE,
+    ExecutionResult,
     Parameters,
-    Result,
     Row,
     StatementError,
     Value,
 )
-from dqlite_py.sqlite.touched import Tables
+from dqlite_py.sqlite.touched import TableSet
 from dqlite_py.system.time_slices import renew_slice
 
 _VALUES_PER_SLICE: Final = 1000
-PACKED_ROWS: Final = 1000  # packing holds the GIL, which blocks all other threads
+ROWS_PER_PACKED_CHUNK: Final = 1000  # packing holds the GIL, which blocks all other threads
 
 
-def parameters(statement: pb.Statement) -> list[Parameters]:
+def decode_parameters(statement: pb.Statement) -> list[Parameters]:
     """Return the parameters for each execution of a statement, either by position or by name."""
-    found: list[Parameters] = []
-    for one in statement.parameters:
-        positional = one.positional
-        if not positional and one.named:
-            found.append(_named_values(one))
+    runs: list[Parameters] = []
+    for run in statement.parameters:
+        positional = run.positional
+        if not positional and run.named:
+            runs.append(_named_values(run))
         else:
-            found.append(tuple([_value(value) for value in positional]))
-    return found
+            runs.append(tuple([_value(value) for value in positional]))
+    return runs
 
 
 def _named_values(run: pb.Parameters) -> dict[str, Value]:
@@ -48,14 +48,14 @@ def _named_values(run: pb.Parameters) -> dict[str, Value]:
 
 def _value(message: pb.Value) -> Value:
     kind = message.WhichOneof("kind")
-    found: Value = None if kind is None else getattr(message, kind)
-    return found
+    value: Value = None if kind is None else getattr(message, kind)
+    return value
 
 
-def state(connection: pb.Connection, version: int = 0) -> ConnectionState:
+def decode_connection_state(connection: pb.Connection, version: int = 0) -> ConnectionState:
     """Return the state of the client's connection, for a database at ``version``."""
     if not connection.ByteSize():
-        return ConnectionState(data_version=version) if version else ANYBODYS
+        return ConnectionState(data_version=version) if version else DEFAULT_CONNECTION_STATE
     return ConnectionState(
         foreign_keys=connection.foreign_keys if connection.HasField("foreign_keys") else None,
         recursive_triggers=connection.recursive_triggers,
@@ -69,26 +69,26 @@ def state(connection: pb.Connection, version: int = 0) -> ConnectionState:
     )
 
 
-def writing_state(
+def decode_write_connection_state(
     request: pb.ExecuteRequest | pb.TransactRequest.Begin, version: int
 ) -> ConnectionState:
     """Return the connection state of a write request. Older drivers send none."""
     if request.HasField("connection"):
-        return state(request.connection, version)
-    return ConnectionState(data_version=version, is_older=True)
+        return decode_connection_state(request.connection, version)
+    return ConnectionState(data_version=version, is_legacy_client=True)
 
 
-def tables(read: Tables) -> pb.Tables | None:
+def encode_tables(read: TableSet) -> pb.Tables | None:
     """Encode the tables that a query has read. None stands for all tables."""
     return None if read is None else pb.Tables(names=sorted(read))
 
 
-def columns(described: Iterable[tuple[str, str]]) -> list[pb.Column]:
+def encode_columns(described: Iterable[tuple[str, str]]) -> list[pb.Column]:
     """Return a result's columns as messages."""
     return [pb.Column(name=name, declared_type=declared) for name, declared in described]
 
 
-def put_row(message: pb.Row, row: Row) -> int:
+def encode_row_into(message: pb.Row, row: Row) -> int:
     """Encode a row into an empty ``message``, and return its approximate size in bytes.
 
     This takes most of a scan's time, so it works in place and tests for the exact types of SQLite.
@@ -111,27 +111,27 @@ def put_row(message: pb.Row, row: Row) -> int:
     return size_bytes
 
 
-def result(found: Result, *, packs_rows: bool = False) -> pb.Result:
+def encode_result(result: ExecutionResult, *, packs_rows: bool = False) -> pb.Result:
     """Encode the result of a statement as a message."""
     message = pb.Result(
-        rows_affected=found.rows_affected,
-        last_insert_rowid=found.last_insert_rowid,
-        total_changes=found.total_changes,
+        rows_affected=result.rows_affected,
+        last_insert_rowid=result.last_insert_rowid,
+        total_changes=result.total_changes,
     )
-    if found.changes != found.rows_affected:
-        message.changes = found.changes
-    if found.columns:
-        message.columns.extend(columns(found.columns))
+    if result.changes != result.rows_affected:
+        message.changes = result.changes
+    if result.columns:
+        message.columns.extend(encode_columns(result.columns))
     if packs_rows:
-        for at in range(0, len(found.rows), PACKED_ROWS):
-            message.packed_rows.append(msgpack.packb(found.rows[at : at + PACKED_ROWS]))
+        for at in range(0, len(result.rows), ROWS_PER_PACKED_CHUNK):
+            message.packed_rows.append(msgpack.packb(result.rows[at : at + ROWS_PER_PACKED_CHUNK]))
         return message
-    for row in found.rows:
-        put_row(message.rows.add(), row)
+    for row in result.rows:
+        encode_row_into(message.rows.add(), row)
     return message
 
 
-def statement_error(error: StatementError) -> pb.StatementError:
+def encode_error(error: StatementError) -> pb.StatementError:
     """Encode the error of a statement as a message."""
     return pb.StatementError(
         code=error.code,

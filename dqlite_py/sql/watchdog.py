@@ -11,10 +11,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dqlite_py.sqlite.supervisor import DEFAULT_BUDGET_BYTES, SUPERVISOR, Execution, StopReason
-from dqlite_py.system.memory import available_bytes
+from dqlite_py.sqlite.supervisor import (
+    DEFAULT_SQL_MEMORY_BYTES,
+    STATEMENT_SUPERVISOR,
+    StopReason,
+    SupervisedStatement,
+)
+from dqlite_py.system.memory import memory_limit_bytes
 
-PERIOD_S: Final = 0.01
+CHECK_PERIOD_S: Final = 0.01
 _IDLE_PERIODS: Final = 100  # after this many idle periods the thread sleeps until woken
 # Periods for a stopped statement to free memory before the next is chosen.
 _VICTIM_PERIODS: Final = 10
@@ -24,23 +29,25 @@ _BUDGET_BYTES_MIN: Final = 16 << 20
 
 def default_budget_bytes() -> int:
     """Return the memory budget for SQL statements that fits this machine or container."""
-    share_bytes = available_bytes() // _BUDGET_SHARE
-    return max(_BUDGET_BYTES_MIN, min(DEFAULT_BUDGET_BYTES, share_bytes))
+    share_bytes = memory_limit_bytes() // _BUDGET_SHARE
+    return max(_BUDGET_BYTES_MIN, min(DEFAULT_SQL_MEMORY_BYTES, share_bytes))
 
 
 def is_any_statement_running() -> bool:
     """Return whether a user statement is running in this process."""
-    return bool(SUPERVISOR.running)
+    return bool(STATEMENT_SUPERVISOR.running)
 
 
-class Watchdog:
+class StatementWatchdog:
     """A thread that periodically checks the time and memory of all statements in the process."""
 
     def __init__(self) -> None:
         self._wake = threading.Event()
         self._is_closed = False
-        self._faults_before: dict[Execution, int] = {}  # page faults when memory pressure began
-        self._victim: Execution | None = None
+        self._faults_before: dict[
+            SupervisedStatement, int
+        ] = {}  # page faults when memory pressure began
+        self._victim: SupervisedStatement | None = None
         self._victim_periods = 0
         self._thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)
         self._thread.start()
@@ -55,54 +62,62 @@ class Watchdog:
         idle_periods = _IDLE_PERIODS
         while not self._is_closed:
             if idle_periods >= _IDLE_PERIODS:
-                SUPERVISOR.wake_watchdog = self._wake.set
-                self._wake.wait(PERIOD_S if SUPERVISOR.running else None)
-                SUPERVISOR.wake_watchdog, idle_periods = None, 0
+                STATEMENT_SUPERVISOR.wake_watchdog = self._wake.set
+                self._wake.wait(CHECK_PERIOD_S if STATEMENT_SUPERVISOR.running else None)
+                STATEMENT_SUPERVISOR.wake_watchdog, idle_periods = None, 0
             else:
-                self._wake.wait(PERIOD_S)
+                self._wake.wait(CHECK_PERIOD_S)
             self._wake.clear()
-            running = list(SUPERVISOR.running)
+            running = list(STATEMENT_SUPERVISOR.running)
             idle_periods = 0 if running else idle_periods + 1
             self._check_time(running)
             self._check_memory(running)
 
-    def _check_time(self, running: list[Execution]) -> None:
+    def _check_time(self, running: list[SupervisedStatement]) -> None:
         for execution in running:
-            if SUPERVISOR.preempts:
+            if STATEMENT_SUPERVISOR.is_preempting:
                 execution.stop(StopReason.MEMORY)
             elif execution.stop_reason or (execution.deadline and execution.deadline.is_overdue()):
                 execution.stop(StopReason.TIME)  # an earlier reason stays
 
-    def _check_memory(self, running: list[Execution]) -> None:
+    def _check_memory(self, running: list[SupervisedStatement]) -> None:
         """Stop the statement that has most likely filled the heap.
 
         SQLite does not attribute memory to statements. Page faults serve as an estimate, because
         the thread that allocates new memory takes the faults for it.
         """
-        SUPERVISOR.apply_hard_limit()
-        if not any(map(SUPERVISOR.has_grown, running)):
+        STATEMENT_SUPERVISOR.apply_hard_limit()
+        if not any(map(STATEMENT_SUPERVISOR.has_heap_grown, running)):
             self._faults_before, self._victim = {}, None
             return
-        faults = {one: one.deadline.page_faults() if one.deadline else 0 for one in running}
+        faults = {
+            execution: execution.deadline.page_faults() if execution.deadline else 0
+            for execution in running
+        }
         before = self._faults_before = {
-            one: self._faults_before.get(one, count) for one, count in faults.items()
+            execution: self._faults_before.get(execution, count)
+            for execution, count in faults.items()
         }
         self._victim_periods += 1
         if self._victim in faults and self._victim_periods < _VICTIM_PERIODS:
             return
-        suspects = [e for e in running if e.stop_reason is None and SUPERVISOR.exceeds_budget(e)]
+        suspects = [
+            e for e in running if e.stop_reason is None and STATEMENT_SUPERVISOR.exceeds_budget(e)
+        ]
         if suspects:
-            self._victim = max(suspects, key=lambda one: faults[one] - before[one])
+            self._victim = max(
+                suspects, key=lambda execution: faults[execution] - before[execution]
+            )
             self._victim_periods = 0
             self._victim.stop(StopReason.MEMORY)
 
 
-_owners: list[Watchdog] = []  # the one watchdog, once for each server in this process
+_owners: list[StatementWatchdog] = []  # the one watchdog, once for each server in this process
 _owners_lock = threading.Lock()
 
 
 @contextmanager
-def watching(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
+def run_watchdog(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
     """Supervise user statements while a server runs; ``budget_bytes`` is 0 for the default.
 
     A server inside another program leaves SQLite's process-wide heap limit alone unless it is
@@ -111,9 +126,11 @@ def watching(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
     with _owners_lock:
         if not _owners:
             owns_heap = owns_process or budget_bytes > 0
-            SUPERVISOR.configure(budget_bytes or default_budget_bytes(), owns_heap=owns_heap)
-            SUPERVISOR.is_watched = True
-        _owners.append(_owners[0] if _owners else Watchdog())
+            STATEMENT_SUPERVISOR.configure(
+                budget_bytes or default_budget_bytes(), owns_heap=owns_heap
+            )
+            STATEMENT_SUPERVISOR.has_watchdog = True
+        _owners.append(_owners[0] if _owners else StatementWatchdog())
     try:
         yield
     finally:
@@ -121,5 +138,5 @@ def watching(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
             watchdog = _owners.pop()
             if not _owners:
                 watchdog.close()
-                SUPERVISOR.is_watched = False
-                SUPERVISOR.configure(DEFAULT_BUDGET_BYTES, owns_heap=False)
+                STATEMENT_SUPERVISOR.has_watchdog = False
+                STATEMENT_SUPERVISOR.configure(DEFAULT_SQL_MEMORY_BYTES, owns_heap=False)

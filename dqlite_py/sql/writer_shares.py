@@ -31,10 +31,10 @@ class _Account:
     def __init__(self, used_s: float) -> None:
         self.used_s = used_s  # changed by the writer's thread only
         self.open = 0  # requests without a response
-        self.waiting: set[Turn] = set()  # open requests that have not begun
+        self.waiting: set[WriterClaim] = set()  # open requests that have not begun
 
 
-class Turn:
+class WriterClaim:
     """One request's claim on the writer. The writer thread runs the request inside ``with``."""
 
     __slots__ = ("_account", "_accounts", "_began_s", "_now_s")
@@ -59,7 +59,7 @@ class Turn:
         self._account.used_s += self._now_s() - self._began_s
 
 
-class WriterShares:
+class WriterFairness:
     """The accounting of writer time for all users with outstanding writes. Event loop only."""
 
     def __init__(self, now_s: Callable[[], float], timeout_s: float) -> None:
@@ -70,7 +70,7 @@ class WriterShares:
         self._gates: dict[Tenant, tuple[asyncio.Lock, int]] = {}  # with the number of callers
 
     @contextmanager
-    def turn(self, tenant: Tenant) -> Iterator[Turn]:
+    def claim_writer(self, tenant: Tenant) -> Iterator[WriterClaim]:
         """Yield a request's claim on the writer.
 
         Keep the block open until the response is known.
@@ -80,13 +80,13 @@ class WriterShares:
         if account is None:  # a user earns no credit while idle
             present_s = min((one.used_s for one in accounts.values()), default=0.0)
             account = accounts[tenant.user] = _Account(present_s)
-        turn = Turn(account, accounts, self._now_s)
+        claim = WriterClaim(account, accounts, self._now_s)
         account.open += 1
-        account.waiting.add(turn)
+        account.waiting.add(claim)
         try:
-            yield turn
+            yield claim
         finally:
-            account.waiting.discard(turn)
+            account.waiting.discard(claim)
             account.open -= 1
             if not account.open:
                 del accounts[tenant.user]
@@ -94,7 +94,7 @@ class WriterShares:
                     del self._accounts[tenant.database]
 
     @asynccontextmanager
-    async def queue_place(self, tenant: Tenant) -> AsyncIterator[None]:
+    async def transaction_queue_slot(self, tenant: Tenant) -> AsyncIterator[None]:
         """Let one transaction per user at a time wait for the writer, so that users alternate.
 
         Raises RequestTimeout if waiting here and inside the block take too long together.

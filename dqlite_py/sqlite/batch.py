@@ -19,24 +19,24 @@ from dqlite_py.errors import (
     TransactionEnded,
 )
 from dqlite_py.sqlite import uncommitted
-from dqlite_py.sqlite.connections import translate
-from dqlite_py.sqlite.supervisor import SUPERVISOR, OutOfMemory, roll_back
+from dqlite_py.sqlite.connections import translate_error
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, OutOfMemory, roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
-from dqlite_py.vfs.wal import CHECKED_FRAMES, NO_LIMIT, VirtualWal, WalIndex
+from dqlite_py.vfs.wal import BUDGET_CHECK_INTERVAL_FRAMES, NO_LIMIT, VirtualWal, WalIndex
 
 T = TypeVar("T")
-Job = Callable[[apsw.Connection], Any]
+WriteJob = Callable[[apsw.Connection], Any]
 
 _DEFERRED_KEYS = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
 
 
-class Budget(Protocol):
+class TransactionBudget(Protocol):
     """A limit on how much a running transaction may write. It is called on the writer thread."""
 
     def begin(self) -> None:
         """Reset the budget because a transaction begins or is rerun."""
 
-    def spend(self, written_bytes: int, size_bytes: int) -> RequestRefused | None:
+    def check_usage(self, written_bytes: int, size_bytes: int) -> RequestRefused | None:
         """Return the error that aborts the transaction, or None if it may continue.
 
         The transaction has written ``written_bytes`` of pages, which make the database at least
@@ -54,7 +54,7 @@ class _TransactionEnded(Exception):
         self.refusal = refusal
 
 
-class _ChangedFirst(Exception):
+class _SavepointsNeeded(Exception):
     """A job failed after it had changed rows, so the batch must be rerun with savepoints."""
 
 
@@ -70,26 +70,26 @@ class BatchRunner:
         wal: VirtualWal,
         index: WalIndex,
         path: str,
-        kept_frames: int = NO_LIMIT,
+        max_memory_frames: int = NO_LIMIT,
     ) -> None:
         """A transaction keeps its first ``max_memory_frames`` frames in memory."""
         self._connection = connection
         self._wal = wal
         self._index = index
         self._path = path
-        self._kept_frames = kept_frames
-        self.budget: Budget | None = None
+        self._max_memory_frames = max_memory_frames
+        self.budget: TransactionBudget | None = None
         self._refusal: RequestRefused | None = None  # the budget's error in this transaction
 
     def run(
         self,
-        jobs: Sequence[Job],
+        jobs: Sequence[WriteJob],
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
         frames: int,
         max_frames: int,
         *,
-        refuses_first: bool,
+        validates_before_writing: bool,
     ) -> list[Any]:
         """Run ``jobs`` in order in one transaction and commit. Return each job's result or error.
 
@@ -110,19 +110,23 @@ class BatchRunner:
         """
         refused: dict[int, DqliteError] = {}
         start = mark()
-        attempt = self._attempt_bare if refuses_first else self._attempt
+        attempt = (
+            self._attempt_without_savepoints
+            if validates_before_writing
+            else self._attempt_with_savepoints
+        )
         while True:
-            self._limit(frames, max_frames)
+            self._set_limits(frames, max_frames)
             done = False
             try:
                 results = attempt(jobs, refused, start, mark, restore)
                 done = True
             except _TransactionEnded as ended:
                 refused[ended.culprit] = ended.refusal
-            except _ChangedFirst:
-                attempt = self._attempt
+            except _SavepointsNeeded:
+                attempt = self._attempt_with_savepoints
             except apsw.FullError as error:
-                self._name_the_large_one(jobs, refused, error)
+                self._reject_oversized(jobs, refused, error)
             except apsw.Error as error:
                 raise self._as_fatal(error) from error
             finally:
@@ -130,41 +134,41 @@ class BatchRunner:
                 if not done:
                     self._undo(frames)
                     restore(start)
-                uncommitted.forget(self._wal)
+                uncommitted.release_frames(self._wal)
             if done:
                 return results
 
-    def _limit(self, frames: int, max_frames: int) -> None:
+    def _set_limits(self, frames: int, max_frames: int) -> None:
         """Set the size and memory limits for a transaction that starts after ``frames`` frames."""
         wal = self._wal
         wal.frame_limit = frames + max_frames
-        wal.memory_limit = frames + self._kept_frames
-        wal.limit_hit, self._refusal = False, None
-        wal.check_frame = None
+        wal.memory_frame_limit = frames + self._max_memory_frames
+        wal.is_over_limit, self._refusal = False, None
+        wal.budget_check = None
         if self.budget is not None:
             self.budget.begin()
-            wal.check_frame = partial(self._spend, self.budget, frames)
+            wal.budget_check = partial(self._spend, self.budget, frames)
 
-    def _spend(self, budget: Budget, first: int, frame: int) -> None:
+    def _spend(self, budget: TransactionBudget, first: int, frame: int) -> None:
         """Abort the transaction that began at frame ``first`` if ``frame`` exceeds its budget."""
         wal = self._wal
         # The WAL has an overflow file.
-        if not wal.commit_sizes[frame] and self._kept_frames != NO_LIMIT:
-            uncommitted.count(wal, first, frame + 1)
-        recent = slice(max(first, frame + 1 - CHECKED_FRAMES), frame + 1)
-        pages = wal.commit_sizes[frame] or max(wal.numbers[recent])
-        refusal = budget.spend((frame + 1 - first) * wal.page_size, pages * wal.page_size)
+        if not wal.commit_sizes[frame] and self._max_memory_frames != NO_LIMIT:
+            uncommitted.account_frames(wal, first, frame + 1)
+        recent = slice(max(first, frame + 1 - BUDGET_CHECK_INTERVAL_FRAMES), frame + 1)
+        pages = wal.commit_sizes[frame] or max(wal.page_numbers[recent])
+        refusal = budget.check_usage((frame + 1 - first) * wal.page_size, pages * wal.page_size)
         if refusal is not None:
-            wal.limit_hit, self._refusal = True, refusal
+            wal.is_over_limit, self._refusal = True, refusal
             raise apsw.FullError("transaction exceeds its budget")
 
     # --- interactive transactions -----------------------------------------------------------------
     def begin(self, frames: int, max_frames: int) -> None:
         """Begin an interactive transaction, which spans several calls."""
-        self._limit(frames, max_frames)
-        SUPERVISOR.retrying(partial(self._connection.execute, "BEGIN"))
+        self._set_limits(frames, max_frames)
+        STATEMENT_SUPERVISOR.retry_on_oom(partial(self._connection.execute, "BEGIN"))
 
-    def within(self, job: Callable[[apsw.Connection], T]) -> T:
+    def run_in_transaction(self, job: Callable[[apsw.Connection], T]) -> T:
         """Run ``job`` in the open interactive transaction, and return its result.
 
         Raises the job's own error, RequestTooLarge, TransactionEnded or a translated SQLite error.
@@ -172,14 +176,14 @@ class BatchRunner:
         try:
             return job(self._connection)
         except (apsw.Error, DqliteError) as error:
-            if self._wal.limit_hit:
-                self.undo()
+            if self._wal.is_over_limit:
+                self.rollback()
                 raise self._refusal or RequestTooLarge() from error
             if isinstance(error, DqliteError):
                 raise
-            failure = translate(error, self._path)
+            failure = translate_error(error, self._path)
             if isinstance(failure, OutOfMemory) or isinstance(error, TemporaryFileFailed):
-                self.undo()  # the job may have stopped halfway through updating its own state
+                self.rollback()  # the job may have stopped halfway through updating its own state
                 raise TransactionEnded from error
             raise failure from error
 
@@ -190,10 +194,10 @@ class BatchRunner:
         """
         done = False
         try:
-            SUPERVISOR.with_reserve(partial(self._connection.execute, "COMMIT"))
+            STATEMENT_SUPERVISOR.run_with_reserve(partial(self._connection.execute, "COMMIT"))
             done = True
         except apsw.Error as error:
-            if self._wal.limit_hit:
+            if self._wal.is_over_limit:
                 raise self._refusal or RequestTooLarge() from error
             if isinstance(error, apsw.NoMemError | TemporaryFileFailed):
                 raise TransactionEnded from error
@@ -201,20 +205,20 @@ class BatchRunner:
         finally:
             if done:
                 self._wal.frame_limit = NO_LIMIT
-                uncommitted.forget(self._wal)
+                uncommitted.release_frames(self._wal)
             else:
-                self.undo()
+                self.rollback()
 
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """Roll back the interactive transaction."""
-        uncommitted.forget(self._wal)
+        uncommitted.release_frames(self._wal)
         self._wal.frame_limit = NO_LIMIT
-        roll_back(self._connection)
+        roll_back_transaction(self._connection)
 
     # --- running a batch --------------------------------------------------------------------------
-    def _attempt(
+    def _attempt_with_savepoints(
         self,
-        jobs: Sequence[Job],
+        jobs: Sequence[WriteJob],
         refused: dict[int, DqliteError],
         before: Any,
         mark: Callable[[], Any],
@@ -245,9 +249,9 @@ class BatchRunner:
         execute("COMMIT" if has_effect else "ROLLBACK")
         return results
 
-    def _attempt_bare(
+    def _attempt_without_savepoints(
         self,
-        jobs: Sequence[Job],
+        jobs: Sequence[WriteJob],
         refused: dict[int, DqliteError],
         before: Any,
         mark: Callable[[], Any],
@@ -272,21 +276,21 @@ class BatchRunner:
                 raise
             except DqliteError as error:
                 if total_changes() != changes:
-                    raise _ChangedFirst from error
+                    raise _SavepointsNeeded from error
                 restore(before)
                 results.append(error)
             except apsw.Error as error:
-                if self._wal.limit_hit or isinstance(error, apsw.NoMemError):
+                if self._wal.is_over_limit or isinstance(error, apsw.NoMemError):
                     raise
-                raise _ChangedFirst from error
-            if self._wal.limit_hit:
+                raise _SavepointsNeeded from error
+            if self._wal.is_over_limit:
                 raise apsw.FullError("transaction exceeds the entry limit")
         if not connection.in_transaction or connection.status(_DEFERRED_KEYS)[0]:
-            raise _ChangedFirst
+            raise _SavepointsNeeded
         connection.execute("COMMIT" if has_effect else "ROLLBACK")
         return results
 
-    def _run_job(self, number: int, job: Job) -> Any:
+    def _run_job(self, number: int, job: WriteJob) -> Any:
         """Return the job's result, or the DqliteError with which it failed."""
         connection = self._connection
         result: Any
@@ -297,12 +301,12 @@ class BatchRunner:
         except DqliteError as error:
             result = error
         except apsw.Error as error:
-            if self._wal.limit_hit:
+            if self._wal.is_over_limit:
                 raise
-            result = translate(error, self._path)
+            result = translate_error(error, self._path)
             if isinstance(result, Fatal | OutOfMemory):
                 raise result from error
-        if self._wal.limit_hit:
+        if self._wal.is_over_limit:
             raise apsw.FullError("transaction exceeds the entry limit")
         if not connection.in_transaction:
             if not isinstance(result, DqliteError):
@@ -312,11 +316,11 @@ class BatchRunner:
             return StatementFailed(detail="FOREIGN KEY constraint failed")
         return result
 
-    def _name_the_large_one(
-        self, jobs: Sequence[Job], refused: dict[int, DqliteError], error: apsw.FullError
+    def _reject_oversized(
+        self, jobs: Sequence[WriteJob], refused: dict[int, DqliteError], error: apsw.FullError
     ) -> None:
-        if not (self._wal.limit_hit or isinstance(error, TemporaryFileFailed)):
-            raise translate(error, self._path) from error
+        if not (self._wal.is_over_limit or isinstance(error, TemporaryFileFailed)):
+            raise translate_error(error, self._path) from error
         alive = [number for number in range(len(jobs)) if number not in refused]
         if len(alive) > 1:
             raise BatchTooLarge from error
@@ -324,14 +328,14 @@ class BatchRunner:
 
     def _as_fatal(self, error: apsw.Error) -> DqliteError:
         """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT, which no request causes."""
-        failure = translate(error, self._path)
+        failure = translate_error(error, self._path)
         if isinstance(failure, RequestRefused) and not isinstance(failure, OutOfMemory):
             return InvariantBroken(detail=f"transaction control failed: {error}")
         return failure
 
     def _undo(self, frames: int) -> None:
         """Roll back the transaction, and truncate the WAL to its earlier ``frames`` frames."""
-        roll_back(self._connection)
+        roll_back_transaction(self._connection)
         if self._index.max_frame != frames:
             raise InvariantBroken(detail="a transaction that was rolled back left frames")
-        self._wal.drop_from(frames)
+        self._wal.truncate_frames(frames)

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import apsw
 
-from dqlite_py.sqlite.costs import value_size
-from dqlite_py.sqlite.functions import Caller
+from dqlite_py.sqlite.costs import value_size_bytes
+from dqlite_py.sqlite.functions import FunctionContext
 
 # The largest product of the two argument sizes that is passed to SQLite's own function. It takes
 # about a second.
@@ -26,18 +26,18 @@ _INLINE_PRODUCT: Final = 1 << 20  # on the event loop, and for Python's str.stri
 _SMALL_CHARACTERS: Final = 1 << 20  # Python holds the GIL for a few milliseconds at most
 _CHUNK_CHARACTERS: Final = 1 << 16
 _ARGUMENTS: Final = {"instr": 2, "replace": 3, "trim": 2, "ltrim": 2, "rtrim": 2, "unhex": 2}
-NAMES: Final = frozenset(_ARGUMENTS)
+FUNCTION_NAMES: Final = frozenset(_ARGUMENTS)
 # The same as for SQLite's own functions.
-FLAGS: Final = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC
+FUNCTION_FLAGS: Final = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC
 
 
 class BoundedFunctions:
     """Linear-time replacements for instr, replace, trim and unhex on one connection."""
 
-    def __init__(self, connection: apsw.Connection, caller: Caller) -> None:
+    def __init__(self, connection: apsw.Connection, caller: FunctionContext) -> None:
         self._connection = connection
         self._caller = caller
-        self._side: apsw.Connection | None = None
+        self._side_connection: apsw.Connection | None = None
         self.installed: frozenset[str] = frozenset()
 
     def install(self, names: frozenset[str]) -> None:
@@ -49,7 +49,9 @@ class BoundedFunctions:
                 "unhex": self._unhex,
             }
             function = special.get(name) or partial(self._trim, name)
-            self._connection.create_scalar_function(name, function, _ARGUMENTS[name], flags=FLAGS)
+            self._connection.create_scalar_function(
+                name, function, _ARGUMENTS[name], flags=FUNCTION_FLAGS
+            )
             self.installed |= {name}
 
     def _instr(self, haystack: Any, needle: Any) -> Any:
@@ -59,7 +61,7 @@ class BoundedFunctions:
             if not self._is_cheap(haystack, needle, _SEARCH_PRODUCT):
                 self._check_stopped()
                 return haystack.find(needle) + 1
-        return self._native("instr", _SEARCH_PRODUCT, haystack, needle)
+        return self._call_builtin("instr", _SEARCH_PRODUCT, haystack, needle)
 
     def _replace(self, text: Any, old: Any, new: Any) -> Any:
         # SQLite treats a pattern that starts with NUL as empty.
@@ -73,18 +75,18 @@ class BoundedFunctions:
                 if characters > self._connection.limit(apsw.SQLITE_LIMIT_LENGTH):
                     raise apsw.TooBigError("string or blob too big")
                 if characters > 2 * max(len(text), _SMALL_CHARACTERS):
-                    return self._native("replace", _SEARCH_PRODUCT, text, old, new)
+                    return self._call_builtin("replace", _SEARCH_PRODUCT, text, old, new)
             return text.replace(old, new)
-        return self._native("replace", _SEARCH_PRODUCT, text, old, new)
+        return self._call_builtin("replace", _SEARCH_PRODUCT, text, old, new)
 
     def _trim(self, name: str, text: Any, characters: Any) -> Any:
         if type(text) is not str or type(characters) is not str:
-            return self._native(name, _SET_PRODUCT, text, characters)
+            return self._call_builtin(name, _SET_PRODUCT, text, characters)
         characters = characters.partition("\0")[0]
         if len(text) * len(characters) <= _INLINE_PRODUCT:
             text = text if name == "rtrim" else text.lstrip(characters)
             return text if name == "ltrim" else text.rstrip(characters)
-        members = self._members(characters)
+        members = self._distinct_characters(characters)
         start, end = 0, len(text)
         while name != "rtrim" and start < end and text[start] in members:
             start += 1
@@ -98,10 +100,10 @@ class BoundedFunctions:
 
     def _unhex(self, digits: Any, ignored: Any) -> Any:
         if type(ignored) is str and len(ignored) > _CHUNK_CHARACTERS // 256:
-            ignored = "".join(sorted(self._members(ignored)))
-        return self._native("unhex", _SET_PRODUCT, digits, ignored)
+            ignored = "".join(sorted(self._distinct_characters(ignored)))
+        return self._call_builtin("unhex", _SET_PRODUCT, digits, ignored)
 
-    def _members(self, characters: str) -> set[str]:
+    def _distinct_characters(self, characters: str) -> set[str]:
         """Return the distinct characters of a text, working in chunks so that other threads can
         run.
         """
@@ -114,31 +116,33 @@ class BoundedFunctions:
         return members
 
     def _is_cheap(self, first: Any, second: Any, product_max: int) -> bool:
-        product_max = _INLINE_PRODUCT if self._caller.refuses_large else product_max
-        return value_size(first) * value_size(second) <= product_max
+        product_max = _INLINE_PRODUCT if self._caller.is_inline else product_max
+        return value_size_bytes(first) * value_size_bytes(second) <= product_max
 
     def _check_stopped(self) -> None:
-        if self._caller.refuses_large:  # this would block the event loop
+        if self._caller.is_inline:  # this would block the event loop
             raise apsw.SQLError("not on this connection")
-        if self._caller.stops():
+        if self._caller.should_stop():
             raise apsw.InterruptError("interrupted")
 
-    def _native(self, name: str, product_max: int, *values: Any) -> Any:
+    def _call_builtin(self, name: str, product_max: int, *values: Any) -> Any:
         """Return the result of SQLite's own function, which runs without the GIL."""
         if values[0] is None or values[1] is None:
             return None
         if not self._is_cheap(values[0], values[1], product_max):
             raise apsw.TooBigError(f"{name}(): its first two arguments are too large together")
-        if self._caller.stops():
+        if self._caller.should_stop():
             raise apsw.InterruptError("interrupted")
-        if self._side is None:
-            self._side = apsw.Connection(":memory:")
-        self._side.limit(apsw.SQLITE_LIMIT_LENGTH, self._connection.limit(apsw.SQLITE_LIMIT_LENGTH))
+        if self._side_connection is None:
+            self._side_connection = apsw.Connection(":memory:")
+        self._side_connection.limit(
+            apsw.SQLITE_LIMIT_LENGTH, self._connection.limit(apsw.SQLITE_LIMIT_LENGTH)
+        )
         call = f"SELECT {name}({', '.join('?' * len(values))})"
-        return self._side.execute(call, values).fetchall()[0][0]
+        return self._side_connection.execute(call, values).fetchall()[0][0]
 
     def end_statement(self) -> None:
         """Close the side connection if the finished statement opened one."""
-        if self._side is not None:
-            self._side.close(True)
-            self._side = None
+        if self._side_connection is not None:
+            self._side_connection.close(True)
+            self._side_connection = None

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from dqlite_py import sqltext
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqltext import quote_identifier
 
 Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
 
@@ -43,22 +43,24 @@ class SchemaRow(NamedTuple):
 class BTree(NamedTuple):
     """The b-tree of a table or an index, described by the fields that its records store."""
 
-    row: SchemaRow
+    schema_row: SchemaRow
     fields: tuple[str, ...]  # the type and default of each field, as in a column definition
-    key: tuple[str, ...]  # the collation and direction of each key field; empty with a rowid
+    key_ordering: tuple[
+        str, ...
+    ]  # the collation and direction of each key field; empty with a rowid
     ends_with_rowid: bool = False  # true for an index of a rowid table
 
     @property
-    def placeholder(self) -> str:
+    def placeholder_name(self) -> str:
         """The name of the placeholder table for this b-tree."""
-        return f"btree_{self.row.root_page}"
+        return f"btree_{self.schema_row.root_page}"
 
     @property
     def columns(self) -> list[str]:
         """The column names of the placeholder table for this b-tree."""
         return [f"field_{number}" for number in range(len(self.fields))]
 
-    def placeholder_for_reading(self) -> str:
+    def create_sql_for_reading(self) -> str:
         """Return a CREATE TABLE that reads the records in stored order and needs no collation.
 
         A record that is older than an ALTER TABLE ADD COLUMN lacks the last fields, so the
@@ -66,15 +68,19 @@ class BTree(NamedTuple):
         """
         columns = [f"{name} {field}" for name, field in zip(self.columns, self.fields, strict=True)]
         columns[0] = f"{self.columns[0]} DEFAULT {_NO_FIELDS}"
-        return self._create(columns, self.columns[:1] if self.key else [])
+        return self._create(columns, self.columns[:1] if self.key_ordering else [])
 
-    def placeholder_for_writing(self) -> str:
+    def create_sql_for_writing(self) -> str:
         """Return a CREATE TABLE that stores values unchanged, in the order of the original."""
-        key = [f"{name} {order}" for name, order in zip(self.columns, self.key, strict=False)]
-        return self._create(self.columns, key if self.row.kind == "table" else self.columns[:1])
+        key = [
+            f"{name} {order}" for name, order in zip(self.columns, self.key_ordering, strict=False)
+        ]
+        return self._create(
+            self.columns, key if self.schema_row.kind == "table" else self.columns[:1]
+        )
 
     def _create(self, columns: Sequence[str], key: Sequence[str]) -> str:
-        start = f"CREATE TABLE {self.placeholder}({', '.join(columns)}"
+        start = f"CREATE TABLE {self.placeholder_name}({', '.join(columns)}"
         return f"{start}, PRIMARY KEY({', '.join(key)})) WITHOUT ROWID" if key else f"{start})"
 
 
@@ -83,7 +89,7 @@ def schema_rows(connection: Connection) -> list[SchemaRow]:
     return [SchemaRow(*row) for row in connection.execute(_SCHEMA)]
 
 
-def describe(connection: Connection, rows: Iterable[SchemaRow]) -> list[BTree]:
+def describe_btrees(connection: Connection, rows: Iterable[SchemaRow]) -> list[BTree]:
     """Return the b-trees of the schema objects ``rows``. The original schema must be loaded."""
     trees = []
     for row in rows:
@@ -91,9 +97,9 @@ def describe(connection: Connection, rows: Iterable[SchemaRow]) -> list[BTree]:
         if kind not in ("table", "index") or not row.root_page:
             continue
         # For a table, this pragma returns rows only if it is WITHOUT ROWID.
-        stored = connection.execute(f"PRAGMA index_xinfo({quoted(row.name)})").fetchall()
+        stored = connection.execute(f"PRAGMA index_xinfo({quote_identifier(row.name)})").fetchall()
         key = tuple(
-            f"COLLATE {quoted(collation)}{' DESC' if is_descending else ''}"
+            f"COLLATE {quote_identifier(collation)}{' DESC' if is_descending else ''}"
             for _, _, _, is_descending, collation, is_key in stored
             if is_key
         )
@@ -108,14 +114,14 @@ def describe(connection: Connection, rows: Iterable[SchemaRow]) -> list[BTree]:
 
 def _fields(connection: Connection, table: SchemaRow) -> dict[int, str]:
     """Return the type and default of each stored column of a table, by column number."""
-    columns = connection.execute(f"PRAGMA table_xinfo({quoted(table.name)})").fetchall()
+    columns = connection.execute(f"PRAGMA table_xinfo({quote_identifier(table.name)})").fetchall()
     is_strict = "strict" in (table.sql or "").rpartition(")")[2].lower()
     fields = {}
     for cid, _, declared, _, default, _, hidden in columns:
         if hidden == _VIRTUAL_COLUMN:
             continue
         has_affinity = declared and not (is_strict and declared.upper() == "ANY")
-        fields[cid] = quoted(declared) if has_affinity else ""
+        fields[cid] = quote_identifier(declared) if has_affinity else ""
         if default is not None:
             is_one_token = len(list(sqltext.tokens(default))) == 1
             fields[cid] += f" DEFAULT {default}\n" if is_one_token else f" DEFAULT ({default}\n)"
@@ -128,10 +134,10 @@ def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
         SchemaRow(
             number,
             "table",
-            tree.placeholder,
-            tree.placeholder,
-            tree.row.root_page,
-            tree.placeholder_for_reading(),
+            tree.placeholder_name,
+            tree.placeholder_name,
+            tree.schema_row.root_page,
+            tree.create_sql_for_reading(),
         )
         for number, tree in enumerate(trees, 1)
     ]
@@ -142,7 +148,9 @@ def original_rows(
 ) -> list[SchemaRow]:
     """Return ``rows`` with the root pages that their placeholders have in a copy of the file."""
     placed = {row.name: row.root_page for row in schema_rows(connection)}
-    root_pages: Mapping[int, int] = {tree.row.rowid: placed[tree.placeholder] for tree in trees}
+    root_pages: Mapping[int, int] = {
+        tree.schema_row.rowid: placed[tree.placeholder_name] for tree in trees
+    }
     return [row._replace(root_page=root_pages.get(row.rowid, 0)) for row in rows]
 
 
@@ -164,15 +172,15 @@ def has_bad_record(connection: Connection, tree: BTree, table: BTree) -> bool:
     # typeof() decodes the record up to a field without loading a large value.
     is_bad = f"typeof({last}) = '' OR (typeof({first}) = 'integer' AND +{first} = {_NO_FIELDS})"
     if tree.ends_with_rowid:
-        row = f"SELECT 1 FROM {table.placeholder} WHERE rowid = {last}"  # noqa: S608
+        row = f"SELECT 1 FROM {table.placeholder_name} WHERE rowid = {last}"  # noqa: S608
         is_bad += f" OR typeof({last}) <> 'integer' OR NOT EXISTS ({row})"
-    query = f"SELECT 1 FROM {tree.placeholder} AS entry WHERE {is_bad} LIMIT 1"  # noqa: S608
+    query = f"SELECT 1 FROM {tree.placeholder_name} AS entry WHERE {is_bad} LIMIT 1"  # noqa: S608
     return bool(connection.execute(query).fetchall())
 
 
 def copy_records(source: Connection, target: Connection, tree: BTree) -> None:
     """Insert all records of a table's placeholder into its placeholder in another file."""
-    columns = tree.columns if tree.key else ["rowid", *tree.columns]
+    columns = tree.columns if tree.key_ordering else ["rowid", *tree.columns]
     names, marks = ", ".join(columns), ", ".join("?" * len(columns))
-    records = source.execute(f"SELECT {names} FROM {tree.placeholder}")  # noqa: S608
-    target.executemany(f"INSERT INTO {tree.placeholder}({names}) VALUES ({marks})", records)  # noqa: S608
+    records = source.execute(f"SELECT {names} FROM {tree.placeholder_name}")  # noqa: S608
+    target.executemany(f"INSERT INTO {tree.placeholder_name}({names}) VALUES ({marks})", records)  # noqa: S608

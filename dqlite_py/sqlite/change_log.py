@@ -20,36 +20,38 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 import msgpack
 
-from dqlite_py.sqlite.connections import without_views
-from dqlite_py.sqltext import BLANKS, quoted, statement_pattern
+from dqlite_py.sqlite.connections import views_disabled
+from dqlite_py.sqltext import SPACES_AND_COMMENTS, quote_identifier, statement_pattern
 
-KEPT_BYTES: Final = 64 << 20  # for PRAGMA change_log = ON
-KEPT_BYTES_MIN: Final = 1 << 20
-PIECE_BYTES: Final = 32 << 10
-CHANGE_BYTES_MAX: Final = 16 << 20  # for a larger row, only the table's name is recorded
-STATEMENT_BYTES_MAX: Final = 32 << 20  # the same limit for all changes of one statement
-CAN_TELL: Final = hasattr(apsw.Connection, "preupdate_hook")  # depends on how SQLite was built
+DEFAULT_RETENTION_BYTES: Final = 64 << 20  # for PRAGMA change_log = ON
+MIN_RETENTION_BYTES: Final = 1 << 20
+CHUNK_BYTES: Final = 32 << 10
+MAX_CHANGE_BYTES: Final = 16 << 20  # for a larger row, only the table's name is recorded
+MAX_STATEMENT_CHANGE_BYTES: Final = 32 << 20  # the same limit for all changes of one statement
+HAS_PREUPDATE_HOOK: Final = hasattr(
+    apsw.Connection, "preupdate_hook"
+)  # depends on how SQLite was built
 
 Row: TypeAlias = tuple[Any, ...]
-Unseen: TypeAlias = Callable[[], AbstractContextManager[None]]
+InternalStatementScope: TypeAlias = Callable[[], AbstractContextManager[None]]
 
 _CHANGE_BYTES: Final = 50  # Python's overhead for each buffered change
 _ROW_BYTES: Final = 30  # overhead of each row in the log table
-_HELD_BYTES: Final = 1 << 20  # between two statements of a request
-_TOUCHED_MAX: Final = 100_000
+_MAX_BUFFERED_BYTES: Final = 1 << 20  # between two statements of a request
+_MAX_TOUCHED_ROWS: Final = 100_000
 _TRIM_BYTES: Final = 64 << 10  # the log is trimmed after this much growth
 _ENTRY_BITS: Final = 20  # one Raft entry has fewer chunks than these bits can count
 _LOG: Final = "_dqlite_changes"
-_KEPT: Final = "_dqlite_changes_kept_"
+_RETENTION_PREFIX: Final = "_dqlite_changes_kept_"
 _INSERT: Final = f"INSERT INTO {_LOG} VALUES(?, ?, ?, ?)"
 _SIZE: Final = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
 _LAST: Final = f"SELECT position, end_bytes, ends FROM {_LOG} ORDER BY position DESC LIMIT 1"  # noqa: S608
 _TRIM: Final = f"""DELETE FROM {_LOG} WHERE position <
     (SELECT position FROM {_LOG} WHERE end_bytes > ? ORDER BY position LIMIT 1)"""  # noqa: S608
 _AFTER: Final = f"SELECT position, ends, data FROM {_LOG} WHERE position > ? ORDER BY position"  # noqa: S608
-_ENDS: Final = f"SELECT (SELECT min(position) FROM {_LOG}), (SELECT max(position) FROM {_LOG})"  # noqa: S608
-ASKS: Final = f"""SELECT coalesce(max(CAST(substr(name, {len(_KEPT) + 1}) AS INTEGER)), 0)
-    AS change_log FROM main.sqlite_schema WHERE name GLOB '{_KEPT}*'"""  # noqa: S608
+_BOUNDS: Final = f"SELECT (SELECT min(position) FROM {_LOG}), (SELECT max(position) FROM {_LOG})"  # noqa: S608
+RETENTION_QUERY: Final = f"""SELECT coalesce(max(CAST(substr(name, {len(_RETENTION_PREFIX) + 1}) AS INTEGER)), 0)
+    AS change_log FROM main.sqlite_schema WHERE name GLOB '{_RETENTION_PREFIX}*'"""  # noqa: S608
 _OBJECTS: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*'"""
 _COLUMNS: Final = """SELECT t.name, t.wr, c.name, c.hidden, c.pk
@@ -58,21 +60,35 @@ _COLUMNS: Final = """SELECT t.name, t.wr, c.name, c.hidden, c.pk
     AND t.name NOT GLOB '_dqlite_*' ORDER BY t.name, c.cid"""
 _KEY_INDEX: Final = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
 _SHADOWS: Final = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow'"
-_CREATES: Final = statement_pattern(rf"create{BLANKS}table\b")
-_SWITCH: Final = statement_pattern(
+_CREATES: Final = statement_pattern(rf"create{SPACES_AND_COMMENTS}table\b")
+_PRAGMA: Final = statement_pattern(
     r"pragma\s+(?:main\s*\.\s*)?"
     r"change_log\s*(?:=\s*|\(\s*)['\"]?(\w+)['\"]?\s*+\)?[\s;]*"
 )
-_DIGITS_MAX: Final = 16
-_WORDS: Final = {"off": 0, "no": 0, "false": 0, "on": KEPT_BYTES, "yes": KEPT_BYTES}
+_MAX_DIGITS: Final = 16
+_WORDS: Final = {
+    "off": 0,
+    "no": 0,
+    "false": 0,
+    "on": DEFAULT_RETENTION_BYTES,
+    "yes": DEFAULT_RETENTION_BYTES,
+}
 _ROWIDS: Final = ("rowid", "_rowid_", "oid")
 _COMPUTED, _STORED = 2, 3  # virtual and stored generated columns, as `hidden` in pragma_table_xinfo
 
 
-class Table:
+class LoggedTable:
     """A user table, with the columns that the change log records for its rows."""
 
-    __slots__ = ("columns", "has_key", "is_computed", "name", "number", "rowid", "values")
+    __slots__ = (
+        "columns",
+        "has_key",
+        "has_virtual_columns",
+        "name",
+        "number",
+        "pick_values",
+        "rowid_name",
+    )
 
     def __init__(
         self, name: str, columns: Sequence[tuple[str, int, int]], *, without_rowid: bool
@@ -80,17 +96,19 @@ class Table:
         """``columns`` has the ``name``, ``hidden`` and ``pk`` values of pragma_table_xinfo."""
         self.name = name
         self.number = -1  # its position in the table list of the pending changes
-        self.is_computed = any(hidden == _COMPUTED for _, hidden, _ in columns)
+        self.has_virtual_columns = any(hidden == _COMPUTED for _, hidden, _ in columns)
         shown = [at for at, one in enumerate(columns) if one[1] not in (_STORED, _COMPUTED)]
         self.columns = [columns[at][0] for at in shown]
-        self.values = None if len(shown) == len(columns) else _picked(shown)
+        self.pick_values = None if len(shown) == len(columns) else _column_picker(shown)
         has_key = without_rowid or any(key for _, _, key in columns)
         taken = {column.lower() for column, _, _ in columns}
         free = [word for word in _ROWIDS if word not in taken]
-        self.rowid = "" if without_rowid or not free else free[0]  # an alias that no column shadows
+        self.rowid_name = (
+            "" if without_rowid or not free else free[0]
+        )  # an alias that no column shadows
         self.has_key = has_key or not free
         if not self.has_key:
-            self.columns.insert(0, self.rowid)
+            self.columns.insert(0, self.rowid_name)
 
     def put_key_first(self, key: str) -> None:
         """Move the column ``key``, which is the rowid alias, to the front of the logged columns."""
@@ -98,21 +116,21 @@ class Table:
             self.columns.remove(key)
             self.columns.insert(0, key)
 
-    def row(self, rowid: int, found: Row) -> Row:
+    def logged_row(self, rowid: int, values: Row) -> Row:
         """Return the values to record for a row: no generated columns, and the rowid if it is the
         key.
         """
-        if self.values is not None:
-            found = self.values(found)
-        return found if self.has_key else (rowid, *found)
+        if self.pick_values is not None:
+            values = self.pick_values(values)
+        return values if self.has_key else (rowid, *values)
 
 
-def _picked(shown: Sequence[int]) -> Any:
+def _column_picker(shown: Sequence[int]) -> Any:
     pick = itemgetter(*shown)
     return pick if len(shown) > 1 else lambda row: (pick(row),)
 
 
-class Piece(NamedTuple):
+class ChangeChunk(NamedTuple):
     """One row of the change log: some or all of the changes of one transaction.
 
     ``data`` is a sequence of MessagePack values. The first is a list of tables, each as [name,
@@ -125,7 +143,7 @@ class Piece(NamedTuple):
     """
 
     position: int
-    ends: bool
+    ends_transaction: bool
     data: bytes
 
 
@@ -133,26 +151,31 @@ class ChangeLog:
     """Records the row changes made through the writer connection. Writer thread only."""
 
     def __init__(
-        self, connection: apsw.Connection, unseen: Unseen, schema_token: Callable[[], int]
+        self,
+        connection: apsw.Connection,
+        internal_statements: InternalStatementScope,
+        schema_token: Callable[[], int],
     ) -> None:
         """The log's own statements run inside the ``internal_statements`` context.
 
         The cached tables are rebuilt whenever ``schema_token`` changes; see ``schema_identity``.
         """
         self._connection: Any = connection  # its rows are untyped
-        self._unseen = unseen
+        self._internal_statements = internal_statements
         self._schema_token = schema_token
         self._token: int | None = None
-        self._kept_bytes = 0  # 0 if the log is disabled
+        self._retention_bytes = 0  # 0 if the log is disabled
         self._objects: dict[tuple[str, str], tuple[str, str]] = {}
-        self._tables: dict[str, Table] = {}
-        self._told: list[Table] = []
+        self._tables: dict[str, LoggedTable] = {}
+        self._logged_tables: list[LoggedTable] = []
         self._changes: list[bytes] = []
-        self._begun = 0  # number of pending changes when the current statement began
+        self._statement_start = 0  # number of pending changes when the current statement began
         self._size_bytes = 0
         self.grown_bytes = 0  # how much the log has enlarged the database in this transaction
         self._reread: set[str] = set()  # tables whose further row changes are not recorded
-        self._blob: tuple[Table, int, Row] | None = None  # the row before an incremental blob write
+        self._blob: tuple[LoggedTable, int, Row] | None = (
+            None  # the row before an incremental blob write
+        )
         # For tables with virtual columns: the rowids that the current statement has changed, and
         # whether each row existed before.
         self._touched: dict[str, dict[int, bool]] = {}
@@ -161,82 +184,82 @@ class ChangeLog:
     def begin(self) -> bool:
         """Discard an earlier request's pending changes, and return whether the log is enabled."""
         if self._changes:
-            self._forget(0)
-        self._begun = 0
+            self._truncate(0)
+        self._statement_start = 0
         self._touched.clear()
-        self._look()
-        return self._kept_bytes > 0
+        self._refresh_schema()
+        return self._retention_bytes > 0
 
     # --- recording rows ---------------------------------------------------------------------------
-    def _note(self, update: apsw.PreUpdate) -> None:
+    def _on_preupdate(self, update: apsw.PreUpdate) -> None:
         """Record a row that is about to change. An exception in this hook fails the statement."""
         table = self._tables.get(update.table_name)
         if table is None or table.name in self._reread:
             return
-        if table.is_computed:
+        if table.has_virtual_columns:
             self._touch(table, update)
             return
         try:
             old, new = update.old, update.new
         except UnicodeDecodeError:
-            self._tell_reread(table.name)
+            self._record_reread(table.name)
             return
         if update.blob_write >= 0 and old is not None:  # ``on_blob_written`` records the new row
-            self._blob = table, update.rowid, table.row(update.rowid, old)
+            self._blob = table, update.rowid, table.logged_row(update.rowid, old)
         else:
-            self._tell(
+            self._record_change(
                 table,
-                None if old is None else table.row(update.rowid, old),
-                None if new is None else table.row(update.rowid_new, new),
+                None if old is None else table.logged_row(update.rowid, old),
+                None if new is None else table.logged_row(update.rowid_new, new),
             )
 
-    def _touch(self, table: Table, update: apsw.PreUpdate) -> None:
+    def _touch(self, table: LoggedTable, update: apsw.PreUpdate) -> None:
         touched = self._touched.setdefault(table.name, {})
         touched.setdefault(update.rowid, update.opcode != apsw.SQLITE_INSERT)
         touched.setdefault(update.rowid_new, False)
-        if not table.rowid or len(touched) > _TOUCHED_MAX:
+        if not table.rowid_name or len(touched) > _MAX_TOUCHED_ROWS:
             del self._touched[table.name]
-            self._tell_reread(table.name)
+            self._record_reread(table.name)
 
-    def _tell_touched(self) -> None:
+    def _record_touched(self) -> None:
         """Record the changed rows of tables with virtual columns, as the statement left them."""
         touched, self._touched = self._touched, {}
         for name, rows in touched.items():
             table = self._tables.get(name)
             if table is None:  # the table was dropped
                 continue
-            exists = f"SELECT 1 FROM main.{quoted(name)} WHERE {table.rowid} = ?"  # noqa: S608
-            execute, left = self._connection.execute, []
-            for rowid, was_there in rows.items():
+            exists = f"SELECT 1 FROM main.{quote_identifier(name)} WHERE {table.rowid_name} = ?"  # noqa: S608
+            execute, remaining = self._connection.execute, []
+            for rowid, existed in rows.items():
                 if execute(exists, (rowid,)).fetchall():
-                    left.append(rowid)
+                    remaining.append(rowid)
                 # Deletions first, because other rows may now have their unique values.
-                elif was_there:
-                    self._tell(table, (rowid,), None)
-            for rowid in left:
-                self._tell_as_is(table, (rowid,) if rows[rowid] else None, rowid)
+                elif existed:
+                    self._record_change(table, (rowid,), None)
+            for rowid in remaining:
+                self._record_current_rows(table, (rowid,) if rows[rowid] else None, rowid)
 
-    def _tell(self, table: Table, old: Row | None, new: Row | None) -> None:
+    def _record_change(self, table: LoggedTable, old: Row | None, new: Row | None) -> None:
         if table.number < 0:
-            table.number = len(self._told)
-            self._told.append(table)
+            table.number = len(self._logged_tables)
+            self._logged_tables.append(table)
         change = self._pack((table.number, old, new))
-        if len(change) > CHANGE_BYTES_MAX:
-            self._tell_reread(table.name)
+        if len(change) > MAX_CHANGE_BYTES:
+            self._record_reread(table.name)
             return
         self._changes.append(change)
         self._size_bytes += len(change) + _CHANGE_BYTES
-        if self._size_bytes > min(STATEMENT_BYTES_MAX, self._kept_bytes):
-            names = self._reread.union(one.name for one in self._told)
-            self._forget(self._begun)
+        if self._size_bytes > min(MAX_STATEMENT_CHANGE_BYTES, self._retention_bytes):
+            names = self._reread.union(one.name for one in self._logged_tables)
+            self._truncate(self._statement_start)
             for name in sorted(names):
-                self._tell_reread(name)
+                self._record_reread(name)
 
-    def _tell_reread(self, name: str) -> None:
+    def _record_reread(self, name: str) -> None:
         self._reread.add(name)
         self._changes.append(self._pack(("reread", name)))
 
-    def _forget(self, count: int) -> None:
+    def _truncate(self, count: int) -> None:
         """Discard all pending changes except the first ``count``."""
         del self._changes[count:]
         self._size_bytes = sum(map(len, self._changes)) + _CHANGE_BYTES * count
@@ -244,83 +267,85 @@ class ChangeLog:
 
     # --- statements -------------------------------------------------------------------------------
     @property
-    def count(self) -> int:
+    def pending_count(self) -> int:
         """The number of recorded changes that are not yet written to the log table."""
         return len(self._changes)
 
-    def undone(self, count: int) -> None:
+    def rollback_to(self, count: int) -> None:
         """Discard the pending changes after the first ``count``, because they were rolled back."""
         if len(self._changes) > count:
-            self._forget(count)
+            self._truncate(count)
 
-    def blob_written(self) -> None:
+    def on_blob_written(self) -> None:
         """Record the new row after an incremental blob write has completed."""
         if self._blob is not None:
             table, rowid, old = self._blob
             self._blob = None
-            self._tell_as_is(table, old, rowid)
+            self._record_current_rows(table, old, rowid)
 
-    def ran(self, sql: str, *, stays: bool) -> None:
+    def end_statement(self, sql: str, *, flush: bool) -> None:
         """Record the remaining effects of a finished statement, including schema changes.
 
         Set ``flush`` if the next statement may be rolled back without this one. Pass an empty
         ``sql`` if the statement can only have reverted the schema to an earlier state.
         """
         before = self._objects
-        has_new_schema = self._look() and self._objects != before
+        has_new_schema = self._refresh_schema() and self._objects != before
         if self._touched:
-            self._tell_touched()
+            self._record_touched()
         if has_new_schema and sql:
-            self._tell_schema(sql, before)
-        if stays or self._size_bytes > _HELD_BYTES:
-            self.write(ends=False)
-        self._begun = len(self._changes)
+            self._record_schema(sql, before)
+        if flush or self._size_bytes > _MAX_BUFFERED_BYTES:
+            self.flush(ends_transaction=False)
+        self._statement_start = len(self._changes)
 
-    def _tell_schema(self, sql: str, before: dict[tuple[str, str], tuple[str, str]]) -> None:
+    def _record_schema(self, sql: str, before: dict[tuple[str, str], tuple[str, str]]) -> None:
         changed = set(before.items()) ^ set(self._objects.items())
         tables = sorted({table for _, (table, _) in changed})
-        made = ""
+        created = ""
         if _CREATES.match(sql):
-            made = next(name for kind, name in self._objects.keys() - before if kind == "table")
-            sql = self._objects["table", made][1]  # the statement may be CREATE TABLE AS SELECT
+            created = next(name for kind, name in self._objects.keys() - before if kind == "table")
+            sql = self._objects["table", created][1]  # the statement may be CREATE TABLE AS SELECT
         self._changes.append(self._pack(("schema", sql.strip(), tables)))
-        if made in self._tables:
-            self._tell_as_is(self._tables[made])
+        if created in self._tables:
+            self._record_current_rows(self._tables[created])
 
-    def _tell_as_is(self, table: Table, old: Row | None = None, rowid: int | None = None) -> None:
+    def _record_current_rows(
+        self, table: LoggedTable, old: Row | None = None, rowid: int | None = None
+    ) -> None:
         """Record the current content of one row, or of all rows of a new table."""
-        columns = ", ".join(map(quoted, table.columns))
-        query = f"SELECT {columns} FROM main.{quoted(table.name)}"  # noqa: S608
+        columns = ", ".join(map(quote_identifier, table.columns))
+        query = f"SELECT {columns} FROM main.{quote_identifier(table.name)}"  # noqa: S608
         if rowid is not None:
-            query += f" WHERE {table.rowid} = ?"
+            query += f" WHERE {table.rowid_name} = ?"
         try:
             for row in self._connection.execute(query, None if rowid is None else (rowid,)):
-                self._tell(table, old, row)
+                self._record_change(table, old, row)
                 if table.name in self._reread:
                     return
         except UnicodeDecodeError:
-            self._tell_reread(table.name)
+            self._record_reread(table.name)
 
-    def write_restore(self, replaced: ChangeLog) -> None:
+    def record_restore(self, replaced: ChangeLog) -> None:
         """Record, as one transaction, that this database replaces the one of ``replaced``.
 
         The old schema is dropped and the new one created. Rows are not listed: every table gets a
         "reread", which also reaches consumers that ignore schema changes.
         """
         for (kind, name), (table, _) in reversed(replaced._objects.items()):
-            sql = f"DROP {kind.upper()} IF EXISTS {quoted(name)}"
+            sql = f"DROP {kind.upper()} IF EXISTS {quote_identifier(name)}"
             self._changes.append(self._pack(("schema", sql, [table])))
         tables_first = sorted(self._objects.items(), key=lambda item: item[0][0] != "table")
         self._changes += [self._pack(("schema", sql, [table])) for _, (table, sql) in tables_first]
         for name in self._tables:
-            self._tell_reread(name)
-        self.write(ends=True)
+            self._record_reread(name)
+        self.flush(ends_transaction=True)
 
-    def write(self, *, ends: bool) -> None:
+    def flush(self, *, ends_transaction: bool) -> None:
         """Write the pending changes to the log table, optionally marking the transaction's end."""
-        if not self._changes and not ends:
+        if not self._changes and not ends_transaction:
             return
-        with self._unseen():
+        with self._internal_statements():
             execute = self._connection.execute
             ((position, end_bytes, ended),) = execute(_LAST).fetchall()
             if ended:
@@ -329,59 +354,63 @@ class ChangeLog:
                     return
             ((first_bytes,),) = execute(_SIZE).fetchall()
             before = end_bytes // _TRIM_BYTES
-            pieces = self._pieces()
-            data: bytes | None = next(pieces, self._pack([]))
+            chunks = self._chunks()
+            data: bytes | None = next(chunks, self._pack([]))
             while data is not None:
-                following = next(pieces, None)
+                following = next(chunks, None)
                 position, end_bytes = position + 1, end_bytes + len(data) + _ROW_BYTES
-                execute(_INSERT, (position, end_bytes, ends and following is None, data))
+                execute(
+                    _INSERT, (position, end_bytes, ends_transaction and following is None, data)
+                )
                 data = following
             if end_bytes // _TRIM_BYTES > before:
-                execute(_TRIM, (end_bytes - self._kept_bytes,))
+                execute(_TRIM, (end_bytes - self._retention_bytes,))
             ((last_bytes,),) = execute(_SIZE).fetchall()
             self.grown_bytes += last_bytes - first_bytes
-        self._forget(0)
-        self._begun = 0
-        for table in self._told:
+        self._truncate(0)
+        self._statement_start = 0
+        for table in self._logged_tables:
             table.number = -1
-        self._told.clear()
+        self._logged_tables.clear()
 
-    def _pieces(self) -> Iterator[bytes]:
+    def _chunks(self) -> Iterator[bytes]:
         """Yield the pending changes in chunks, each of which starts with the full table list."""
-        head = self._pack([(table.name, table.columns) for table in self._told])
-        piece, size_bytes = [head], 0
+        head = self._pack([(table.name, table.columns) for table in self._logged_tables])
+        chunk, size_bytes = [head], 0
         for change in self._changes:
-            if size_bytes > PIECE_BYTES:
-                yield b"".join(piece)
-                piece, size_bytes = [head], 0
-            piece.append(change)
+            if size_bytes > CHUNK_BYTES:
+                yield b"".join(chunk)
+                chunk, size_bytes = [head], 0
+            chunk.append(change)
             size_bytes += len(change)
         if size_bytes:
-            yield b"".join(piece)
+            yield b"".join(chunk)
 
     # --- the schema -------------------------------------------------------------------------------
-    def _look(self) -> bool:
+    def _refresh_schema(self) -> bool:
         """Reload the cached schema if it may have changed, and return whether it was reloaded."""
         execute = self._connection.execute
         token = self._schema_token()
         if token == self._token:
             return False
         self._token = None  # an error below must not leave a half-built cache valid
-        ((kept_bytes,),) = execute(ASKS).fetchall()
-        if bool(kept_bytes) != bool(self._kept_bytes):
-            self._connection.preupdate_hook(self._note if kept_bytes else None, id=_LOG)
+        ((retention_bytes,),) = execute(RETENTION_QUERY).fetchall()
+        if bool(retention_bytes) != bool(self._retention_bytes):
+            self._connection.preupdate_hook(
+                self._on_preupdate if retention_bytes else None, id=_LOG
+            )
             # Setting the authorizer makes SQLite recompile all statements. A DELETE that was
             # compiled without the hook would empty a whole table without reporting its rows.
             self._connection.authorizer = self._connection.authorizer
-        self._kept_bytes = kept_bytes
+        self._retention_bytes = retention_bytes
         self._tables, self._objects = {}, {}
-        if kept_bytes:
-            with without_views(self._connection):
-                self._learn()
+        if retention_bytes:
+            with views_disabled(self._connection):
+                self._load_tables()
         self._token = token
         return True
 
-    def _learn(self) -> None:
+    def _load_tables(self) -> None:
         execute = self._connection.execute
         shadows = {name for (name,) in execute(_SHADOWS)}
         for kind, name, table, sql in execute(_OBJECTS):
@@ -393,43 +422,45 @@ class ChangeLog:
             columns.setdefault(table, []).append(tuple(column))
             without_rowid[table] = bool(without)
         self._tables = {
-            name: Table(name, found, without_rowid=without_rowid[name])
+            name: LoggedTable(name, found, without_rowid=without_rowid[name])
             for name, found in columns.items()
         }
         for name, table in self._tables.items():
-            if table.is_computed and table.has_key:
+            if table.has_virtual_columns and table.has_key:
                 if execute(_KEY_INDEX, (name,)).fetchall():
-                    table.rowid = ""  # the rowid is not the primary key
-                elif table.rowid:
+                    table.rowid_name = ""  # the rowid is not the primary key
+                elif table.rowid_name:
                     table.put_key_first(next(one for one, _, key in columns[name] if key))
 
 
 # --- configuring and reading the log --------------------------------------------------------------
-def is_switch(sql: str) -> bool:
+def is_change_log_pragma(sql: str) -> bool:
     """Return whether ``sql`` is a ``PRAGMA change_log`` statement that sets a value."""
-    return _SWITCH.fullmatch(sql) is not None
+    return _PRAGMA.fullmatch(sql) is not None
 
 
-def wanted(sql: str) -> int | None:
+def parse_retention_pragma(sql: str) -> int | None:
     """Return the retention in bytes that a ``PRAGMA change_log`` sets; None for other statements.
 
     Raises ValueError, with a message for the user, if the value is invalid or unsupported.
     """
-    found = _SWITCH.fullmatch(sql)
-    if found is None:
+    match = _PRAGMA.fullmatch(sql)
+    if match is None:
         return None
-    word = found[1].lower()
-    kept_bytes = int(word) if word.isdecimal() and len(word) < _DIGITS_MAX else _WORDS.get(word, -1)
-    if kept_bytes and kept_bytes < KEPT_BYTES_MIN:
+    word = match[1].lower()
+    retention_bytes = (
+        int(word) if word.isdecimal() and len(word) < _MAX_DIGITS else _WORDS.get(word, -1)
+    )
+    if retention_bytes and retention_bytes < MIN_RETENTION_BYTES:
         raise ValueError(
-            f"PRAGMA change_log is ON, OFF, or how many bytes to keep, {KEPT_BYTES_MIN} at least"
+            f"PRAGMA change_log is ON, OFF, or how many bytes to keep, {MIN_RETENTION_BYTES} at least"
         )
-    if kept_bytes and not CAN_TELL:
+    if retention_bytes and not HAS_PREUPDATE_HOOK:
         raise ValueError("the leader's apsw can not tell of changes: install its wheel from PyPI")
-    return kept_bytes
+    return retention_bytes
 
 
-def switch(session: Any, kept_bytes: int, newest: int) -> None:
+def set_retention(session: Any, retention_bytes: int, newest: int) -> None:
     """Set the change log's retention in bytes. 0 disables the log and deletes it.
 
     ``newest`` is the index of the last Raft entry. A new log derives its first position from that
@@ -437,52 +468,52 @@ def switch(session: Any, kept_bytes: int, newest: int) -> None:
     """
     execute = session.execute
     for (name,) in execute(
-        "SELECT name FROM sqlite_schema WHERE name GLOB ?", (f"{_KEPT}*",)
+        "SELECT name FROM sqlite_schema WHERE name GLOB ?", (f"{_RETENTION_PREFIX}*",)
     ).fetchall():
         execute(f"DROP TABLE {name}")
-    if not kept_bytes:
+    if not retention_bytes:
         execute(f"DROP TABLE IF EXISTS {_LOG}")
         return
     execute(
         f"CREATE TABLE IF NOT EXISTS {_LOG}(position INTEGER PRIMARY KEY, "
         "end_bytes INTEGER NOT NULL, ends INTEGER NOT NULL, data BLOB NOT NULL)"
     )
-    execute(f"CREATE TABLE {_KEPT}{kept_bytes}(empty)")
+    execute(f"CREATE TABLE {_RETENTION_PREFIX}{retention_bytes}(empty)")
     if last := execute(_LAST).fetchall():
         # Trim now: the next write adds before it trims, which a database over its quota cannot.
         ((_, end_bytes, _),) = last
-        execute(_TRIM, (end_bytes - kept_bytes,))
+        execute(_TRIM, (end_bytes - retention_bytes,))
     else:
         execute(_INSERT, (newest << _ENTRY_BITS, 0, 1, msgpack.packb([])))
 
 
-def begin_anew(session: Any) -> None:
+def reset_log(session: Any) -> None:
     """Empty the change log, because the database was changed without recording the changes.
 
     Positions skip ahead, so every consumer learns that it has missed changes.
     """
-    if found := ends(session):
+    if bounds := position_range(session):
         session.execute(f"DELETE FROM {_LOG}")  # noqa: S608
-        session.execute(_INSERT, (found[1] + 2, 0, 1, msgpack.packb([])))
+        session.execute(_INSERT, (bounds[1] + 2, 0, 1, msgpack.packb([])))
 
 
-def ends(session: Any) -> tuple[int, int] | None:
+def position_range(session: Any) -> tuple[int, int] | None:
     """Return the first and last retained position of the change log; None if it is disabled."""
-    if not session.execute(ASKS).fetchall()[0][0]:
+    if not session.execute(RETENTION_QUERY).fetchall()[0][0]:
         return None
-    ((first, last),) = session.execute(_ENDS).fetchall()
-    return first, last
+    ((first_position, last),) = session.execute(_BOUNDS).fetchall()
+    return first_position, last
 
 
-def after(session: Any, position: int, most_bytes: int) -> list[Piece]:
+def read_chunks_after(session: Any, position: int, max_bytes: int) -> list[ChangeChunk]:
     """Return the change log chunks after ``position``, until they add up to ``max_bytes``.
 
     At least one chunk is returned if there is any.
     """
-    found = []
+    chunks = []
     for number, is_last, data in session.execute(_AFTER, (position,)):
-        found.append(Piece(number, bool(is_last), data))
-        most_bytes -= len(data)
-        if most_bytes <= 0:
+        chunks.append(ChangeChunk(number, bool(is_last), data))
+        max_bytes -= len(data)
+        if max_bytes <= 0:
             break
-    return found
+    return chunks

@@ -18,8 +18,8 @@ from dqlite_py.records import dataclass
 from dqlite_py.vfs.wal import FILE_READ_LOCK, MainFileOpener, VirtualWal, WalIndex, open_real_file
 
 # An fsync of any other file may have to wait for the unsynced data of this one.
-UNSYNCED_BYTES_MAX: Final = 2 << 20
-_SORTED_AT_ONCE: Final = 8192
+MAX_UNSYNCED_BYTES: Final = 2 << 20
+_SORT_CHUNK_FRAMES: Final = 8192
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class CheckpointResult:
     frames: int
 
 
-def copy_frames(
+def checkpoint_frames(
     wal: VirtualWal,
     index: WalIndex,
     file: apsw.VFSFile,
@@ -52,18 +52,20 @@ def copy_frames(
     of the pages. Readers still find all of them in the WAL, and the next call writes all of them
     again.
     """
-    if frames <= wal.saved:
+    if frames <= wal.checkpointed_frames:
         return True
-    if not index.lock_file(frames):
+    if not index.lock_for_checkpoint(frames):
         return False
     try:
-        places = _newest_places(wal.numbers[wal.saved : frames], wal.saved, page_count)
-        before_writing({wal.numbers[place] for place in places})
+        places = _latest_frames(
+            wal.page_numbers[wal.checkpointed_frames : frames], wal.checkpointed_frames, page_count
+        )
+        before_writing({wal.page_numbers[place] for place in places})
         page_size, unsynced_bytes = wal.page_size, 0
         for place in places:
-            file.xWrite(wal.image(place), (wal.numbers[place] - 1) * page_size)
+            file.xWrite(wal.read_page(place), (wal.page_numbers[place] - 1) * page_size)
             unsynced_bytes += page_size
-            if unsynced_bytes > UNSYNCED_BYTES_MAX:
+            if unsynced_bytes > MAX_UNSYNCED_BYTES:
                 unsynced_bytes = 0
                 file.xSync(apsw.SQLITE_SYNC_NORMAL)
         # Like SQLite, truncate only if nothing was committed since. It would be safe anyway: later
@@ -71,7 +73,7 @@ def copy_frames(
         if index.max_frame == frames and file.xFileSize() > page_count * page_size:
             file.xTruncate(page_count * page_size)
         file.xSync(apsw.SQLITE_SYNC_NORMAL)
-        wal.saved = frames
+        wal.checkpointed_frames = frames
     except apsw.FullError as error:
         raise DiskFull(path="a database file", detail=str(error)) from error
     finally:
@@ -79,7 +81,7 @@ def copy_frames(
     return True
 
 
-def opener_with_reserve(
+def opener_retrying_on_disk_full(
     open_main_file: MainFileOpener | None, release: Callable[[], bool]
 ) -> MainFileOpener:
     """Return an opener whose files retry a write on a full disk while ``release`` frees space."""
@@ -102,26 +104,26 @@ def opener_with_reserve(
     return open_file
 
 
-def _newest_places(numbers: Sequence[int], first: int, page_count: int) -> list[int]:
+def _latest_frames(numbers: Sequence[int], first: int, page_count: int) -> list[int]:
     """Return the last frame of each page, sorted by page number.
 
     ``numbers`` has the page number of each frame from ``first`` on. A large transaction has 250,000
     frames, so they are sorted in chunks, because a sort holds the GIL.
     """
     page = numbers.__getitem__
-    pieces = [
-        sorted(range(at, min(at + _SORTED_AT_ONCE, len(numbers))), key=page)
-        for at in range(0, len(numbers), _SORTED_AT_ONCE)
+    chunks = [
+        sorted(range(at, min(at + _SORT_CHUNK_FRAMES, len(numbers))), key=page)
+        for at in range(0, len(numbers), _SORT_CHUNK_FRAMES)
     ]
-    places: list[int] = []
+    frames: list[int] = []
     last = 0
-    for at in pieces[0] if len(pieces) == 1 else merge(*pieces, key=page):
+    for at in chunks[0] if len(chunks) == 1 else merge(*chunks, key=page):
         number = numbers[at]
         if number > page_count:
             break
         if number == last:
-            places[-1] = first + at
+            frames[-1] = first + at
         else:
-            places.append(first + at)
+            frames.append(first + at)
             last = number
-    return places
+    return frames

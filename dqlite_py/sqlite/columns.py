@@ -12,7 +12,7 @@ from dqlite_py.sqltext import statement_pattern
 _PRAGMA: Final = statement_pattern(r"pragma\b")
 
 
-def described(
+def describe_statement(
     connection: apsw.Connection, sql: str, parameters: Any, flags: int, *, qualified: bool = False
 ) -> Any:
     """Return a statement's result columns for the current schema, in the format of PEP 249.
@@ -20,22 +20,22 @@ def described(
     This compiles the statement without running it. It bypasses the statement cache, because a
     cached statement keeps the columns of an earlier schema until it runs.
     """
-    found: list[Any] = []
+    descriptions: list[Any] = []
 
     def describe(cursor: apsw.Cursor, _sql: str, _bindings: Any) -> bool:
         if not cursor.has_vdbe:
             return True  # a comment or an empty statement
-        found.append(description_of(cursor, qualified=qualified))
+        descriptions.append(describe_cursor(cursor, qualified=qualified))
         return False
 
     cursor = connection.cursor()
     cursor.exec_trace = describe
     with suppress(apsw.ExecTraceAbort):
         cursor.execute(sql, parameters or None, prepare_flags=flags, can_cache=False)
-    return found[0]
+    return descriptions[0]
 
 
-def description_of(cursor: apsw.Cursor, *, qualified: bool) -> Any:
+def describe_cursor(cursor: apsw.Cursor, *, qualified: bool) -> Any:
     """Return a cursor's columns. If ``qualified``, table columns are named table.column."""
     if not qualified:
         return cursor.description
@@ -45,12 +45,12 @@ def description_of(cursor: apsw.Cursor, *, qualified: bool) -> Any:
     ]
 
 
-def named(description: Any) -> list[tuple[str, str]]:
+def names_and_types(description: Any) -> list[tuple[str, str]]:
     """Return the name and declared type of each column in a PEP 249 description."""
     return [(one[0], one[1] or "") for one in description]
 
 
-def see_schema_for(connection: apsw.Connection, sql: str) -> None:
+def refresh_schema_for_pragma(connection: apsw.Connection, sql: str) -> None:
     """Make SQLite reload a changed schema if ``sql`` is a pragma.
 
     For an unknown table, a pragma returns no rows without checking whether another connection has

@@ -25,18 +25,22 @@ class ConnectionState(NamedTuple):
     changes: int = 0
     total_changes: int = 0
     data_version: int = 0
-    is_older: bool = False  # the client sends no state and expects foreign keys to be enforced
+    is_legacy_client: bool = (
+        False  # the client sends no state and expects foreign keys to be enforced
+    )
     qualify_columns: bool = False  # result columns that come from a table are named table.column
 
 
-SWITCHES = ConnectionState._fields[1:4]  # pragmas that are off unless a client enables them
+BOOLEAN_PRAGMAS = ConnectionState._fields[1:4]  # pragmas that are off unless a client enables them
 
 
 # SQLite has no call to set the result of changes(); only a statement that changes rows can.
 _COUNTER: Final = "_dqlite_counter"
 _COUNT: Final = f"""WITH RECURSIVE rows(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM rows)
     INSERT INTO {_COUNTER} SELECT n FROM rows LIMIT ?"""  # noqa: S608
-_HANDED_MAX: Final = 1009  # inserting this many rows takes a millisecond; unlikely as a real count
+_MAX_SEEDED_CHANGES: Final = (
+    1009  # inserting this many rows takes a millisecond; unlikely as a real count
+)
 
 
 class _Counter:
@@ -52,7 +56,7 @@ class _Counter:
         """Do nothing: the table has no resources."""
 
 
-DATA_VERSION: Final = "pragma_data_version"
+DATA_VERSION_TABLE: Final = "pragma_data_version"
 
 
 class _DataVersion:
@@ -95,42 +99,47 @@ class _DataVersion:
     Disconnect = Close
 
 
-class StateInForce:
+class ConnectionStateEmulator:
     """Makes a shared server connection behave like the connection of the client being served."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._keys_hold = connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1) == 1
-        self._settings = (self._keys_hold, *(False for _ in SWITCHES))
+        self._default_foreign_keys = connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1) == 1
+        self._settings = (self._default_foreign_keys, *(False for _ in BOOLEAN_PRAGMAS))
         self._changes = 0
         # The value that SQLite reports in place of ``_changes``, if any.
-        self._handed: int | None = None
+        self._seeded_changes: int | None = None
         self._has_counter = False
         self._changes_before = 0
         # If the client did not enable foreign keys itself, DROP TABLE must not delete rows of other
         # tables. Programs that alter a table by copying it would not expect that.
-        self.drops_alone = False
+        self.drops_without_cascade = False
         self.qualify_columns = False
         self._data_version = _DataVersion()
         module: Any = self._data_version  # apsw's types require methods that are never called here
         connection.create_module(
-            DATA_VERSION, module, eponymous=True, eponymous_only=True, read_only=True
+            DATA_VERSION_TABLE, module, eponymous=True, eponymous_only=True, read_only=True
         )
-        for name, answer in (("changes", self._tell), ("total_changes", self.total_changes)):
-            connection.create_scalar_function(name, answer, 0, flags=apsw.SQLITE_INNOCUOUS)
+        for name, function in (
+            ("changes", self._sql_changes),
+            ("total_changes", self.total_changes),
+        ):
+            connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
 
-    def put(self, state: ConnectionState) -> None:
+    def apply(self, state: ConnectionState) -> None:
         """Apply a client's connection state to the shared connection."""
         keys = state.foreign_keys
-        self.drops_alone = keys is None
+        self.drops_without_cascade = keys is None
         self.qualify_columns = state.qualify_columns
         if keys is None:
-            keys = self._keys_hold or state.is_older
+            keys = self._default_foreign_keys or state.is_legacy_client
         wanted = (keys, *state[1:4])
         if wanted != self._settings:  # changing a setting makes SQLite recompile all statements
-            self.enforce_keys(keys)
-            for name, value, held in zip(SWITCHES, wanted[1:], self._settings[1:], strict=True):
-                if value != held:
+            self.set_foreign_keys(keys)
+            for name, value, current in zip(
+                BOOLEAN_PRAGMAS, wanted[1:], self._settings[1:], strict=True
+            ):
+                if value != current:
                     self._connection.execute(f"PRAGMA {name}={value:d}")
             self._settings = wanted
         self._connection.set_last_insert_rowid(state.last_insert_rowid)
@@ -139,16 +148,16 @@ class StateInForce:
         self._changes_before = state.total_changes - self._connection.total_changes()
 
     @property
-    def keys_hold(self) -> bool:
+    def enforces_foreign_keys(self) -> bool:
         """Whether foreign keys are currently enforced."""
         return self._settings[0]
 
-    def enforce_keys(self, value: bool) -> None:
+    def set_foreign_keys(self, value: bool) -> None:
         """Enable or disable foreign keys. Unlike the pragma, this works inside a transaction."""
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(value))
 
     @contextmanager
-    def unseen(self) -> Iterator[None]:
+    def internal_statements(self) -> Iterator[None]:
         """Run server statements without affecting the client's last rowid and total changes."""
         connection = self._connection
         rowid = connection.last_insert_rowid()
@@ -157,20 +166,20 @@ class StateInForce:
         connection.set_last_insert_rowid(rowid)
         self._changes_before -= connection.total_changes() - before
 
-    def counted(self, changes: int) -> None:
+    def record_changes(self, changes: int) -> None:
         """Record that the client's last INSERT, UPDATE or DELETE changed ``changes`` rows."""
         self._changes = changes
-        if self._handed is not None:
-            self._handed = self._connection.changes()
+        if self._seeded_changes is not None:
+            self._seeded_changes = self._connection.changes()
 
-    def hand_over(self) -> None:
+    def seed_changes(self) -> None:
         """Make SQLite's own changes() counter match the client's before a statement runs.
 
         Inside a trigger, changes() counts the trigger's own statements, and returns to the earlier
         value afterwards. Only SQLite knows whether a call comes from inside a trigger.
         """
-        self._handed = min(self._changes, _HANDED_MAX)
-        if self._connection.changes() == self._handed:
+        self._seeded_changes = min(self._changes, _MAX_SEEDED_CHANGES)
+        if self._connection.changes() == self._seeded_changes:
             return
         if not self._has_counter:
             module: Any = _Counter()  # apsw's types require methods that are never called here
@@ -178,18 +187,18 @@ class StateInForce:
                 _COUNTER, module, eponymous=True, eponymous_only=True, read_only=False
             )
             self._has_counter = True
-        with self.unseen():
-            self._connection.execute(_COUNT, (self._handed,))
+        with self.internal_statements():
+            self._connection.execute(_COUNT, (self._seeded_changes,))
 
-    def take_back(self) -> None:
+    def clear_seeded_changes(self) -> None:
         """Stop using SQLite's changes() counter, which other clients will change next."""
-        self._handed = None
+        self._seeded_changes = None
 
-    def _tell(self, *_: object) -> int:
-        if self._handed is None:
+    def _sql_changes(self, *_: object) -> int:
+        if self._seeded_changes is None:
             return self._changes
-        told = self._connection.changes()
-        return self._changes if told == self._handed else told
+        reported = self._connection.changes()
+        return self._changes if reported == self._seeded_changes else reported
 
     def total_changes(self, *_: object) -> int:
         """Return the result of total_changes() for the current client."""

@@ -22,27 +22,27 @@ from dqlite_py.errors import (
 from dqlite_py.sqlite.supervisor import OutOfMemory
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.vfs.sums import DamagedPageError
-from dqlite_py.vfs.wal import NodeVFS
+from dqlite_py.vfs.wal import VirtualWalVFS
 
 SQLITE_VERSION: Final[str] = apsw.sqlite_lib_version()
-STATEMENT_CACHE: Final = 64  # compiled statements per connection
+STATEMENT_CACHE_SIZE: Final = 64  # compiled statements per connection
 _CORRUPT = (apsw.CorruptError, apsw.NotADBError, apsw.FormatError)
 _DISK = (apsw.IOError, apsw.FullError, apsw.CantOpenError)
 _LOCKS = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError)
 
 
-def open_bare(vfs: NodeVFS, path: str) -> apsw.Connection:
+def open_unconfigured(vfs: VirtualWalVFS, path: str) -> apsw.Connection:
     """Open a connection without running any SQL, so that it has not read the file yet."""
     return apsw.Connection(
         path,
         flags=apsw.SQLITE_OPEN_READWRITE,
         vfs=vfs.vfs_name,
-        statementcachesize=STATEMENT_CACHE,
+        statementcachesize=STATEMENT_CACHE_SIZE,
     )
 
 
 def open_configured(
-    vfs: NodeVFS, path: str, *, cache_kib: int, query_only: bool, foreign_keys: bool
+    vfs: VirtualWalVFS, path: str, *, cache_kib: int, query_only: bool, foreign_keys: bool
 ) -> apsw.Connection:
     """Open and configure a connection for SQL, with a page cache of at most ``cache_kib`` KiB.
 
@@ -50,7 +50,7 @@ def open_configured(
     ``foreign_keys`` is only the default; ``StatementRunner`` sets it for each client. Raises
     InvariantBroken if a setting did not take effect.
     """
-    connection = open_bare(vfs, path)
+    connection = open_unconfigured(vfs, path)
     try:
         _configure(connection, cache_kib, query_only=query_only, foreign_keys=foreign_keys)
     except BaseException:
@@ -80,16 +80,16 @@ def _configure(
         ("query_only", int(query_only)),
     ):
         connection.execute(f"PRAGMA {name}={value}").fetchall()
-        found = connection.execute(f"PRAGMA {name}").fetchall()
-        if found != [(value,)]:
-            raise InvariantBroken(detail=f"PRAGMA {name} is {found}, not {value}")
+        actual = connection.execute(f"PRAGMA {name}").fetchall()
+        if actual != [(value,)]:
+            raise InvariantBroken(detail=f"PRAGMA {name} is {actual}, not {value}")
     connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
     if connection.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
         raise InvariantBroken(detail="the database file is not in WAL mode")
 
 
 @contextmanager
-def without_views(connection: apsw.Connection) -> Iterator[None]:
+def views_disabled(connection: apsw.Connection) -> Iterator[None]:
     """Keep ``pragma_table_list`` from compiling every view, which can take any time and memory.
 
     SQLite recompiles all statements of the connection afterwards.
@@ -101,13 +101,13 @@ def without_views(connection: apsw.Connection) -> Iterator[None]:
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 1)
 
 
-def translate(error: apsw.Error, path: str) -> DqliteError:
+def translate_error(error: apsw.Error, path: str) -> DqliteError:
     """Translate a SQLite error: to StatementFailed if the request caused it, otherwise to Fatal.
 
     A lock conflict is Fatal, because each database has only one writer and cannot have conflicts.
     """
     if isinstance(error, DamagedPageError):
-        return DamagedPage(path=path, detail=str(error), page=error.number)
+        return DamagedPage(path=path, detail=str(error), page=error.page_number)
     if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT_VTAB:
         # The shadow tables' rows are inconsistent; the file is intact.
         return StatementFailed(detail=str(error))
@@ -125,9 +125,9 @@ def translate(error: apsw.Error, path: str) -> DqliteError:
     return StatementFailed(detail=str(error))
 
 
-def translate_at_open(error: apsw.Error, path: str) -> DqliteError:
+def translate_open_error(error: apsw.Error, path: str) -> DqliteError:
     """Translate a SQLite error from opening a connection, which no request can have caused."""
-    failure = translate(error, path)
+    failure = translate_error(error, path)
     if isinstance(failure, StatementFailed) and not isinstance(failure, OutOfMemory):
         return CorruptFile(path=path, detail=f"{type(error).__name__}: {error}")
     return failure

@@ -16,19 +16,19 @@ from math import isqrt
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.sqlite.parameters import (
-    COMMENT,
-    ID_CHARACTER,
-    QUOTED,
-    VARIABLE,
-    Numbering,
-    deduplicated,
+    COMMENT_PATTERN,
+    IDENTIFIER_CHAR_PATTERN,
+    QUOTED_PATTERN,
+    VARIABLE_PATTERN,
+    ParameterNumbering,
+    intern_strings,
 )
 
-VALUE_BYTES_MAX: Final = 48 << 20  # of one value or row; the most that a log entry holds
+MAX_VALUE_BYTES: Final = 48 << 20  # of one value or row; the most that a log entry holds
 SHORT_PATTERN_BYTES: Final = 64  # a pattern up to this size can be matched against any value
-PATTERN_BYTES_MAX: Final = 50_000  # SQLite's default limit
+MAX_PATTERN_BYTES: Final = 50_000  # SQLite's default limit
 _COMPUTED_PATTERN_BYTES: Final = 1024
-_PATTERN_PRODUCT: Final = SHORT_PATTERN_BYTES * VALUE_BYTES_MAX
+_PATTERN_PRODUCT: Final = SHORT_PATTERN_BYTES * MAX_VALUE_BYTES
 _PATCH_PRODUCT: Final = 1 << 36
 _SHAPE_BYTES: Final = 64 << 10  # of a polygon that is compared with a computed one
 
@@ -54,7 +54,7 @@ _TRANSPARENT: Final = frozenset(
     )
 )  # fmt: skip
 _BEFORE_NAME: Final = frozenset((",", "(", "=", "select", "from", "join", "update", "where", "on"))
-_OPERAND_TOKENS_MAX: Final = 100  # a longer operand counts as computed
+_MAX_OPERAND_TOKENS: Final = 100  # a longer operand counts as computed
 _NUMBER_BYTES: Final = 26  # of any number as text
 # A literal in a shorter text is small enough for every column of a row.
 _LONG_TEXT_BYTES: Final = 8 << 10
@@ -64,56 +64,56 @@ _SCHEMA_OBJECTS: Final = f"""SELECT CAST(type AS BLOB), CAST(name AS BLOB), CAST
     OR type LIKE 'view' OR type LIKE 'trigger' OR sql LIKE '%as%(%' OR sql LIKE 'create virtual%'
     OR {" OR ".join(f"sql LIKE '%{stem}%'" for stem in _STEMS)}"""  # noqa: S608
 _FTS_MODULE: Final = re.compile(r"\busing\W{1,20}fts([345])\b", re.IGNORECASE)
-TOKENS: Final = re.compile(
-    rf"(?:{COMMENT}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
-    rf"|{QUOTED}|{VARIABLE}|{ID_CHARACTER}++|\|\||\S)",
+TOKEN_PATTERN: Final = re.compile(
+    rf"(?:{COMMENT_PATTERN}|\ufeff)|(?P<token>(?>[xX]?'[^']*+')++|(?>\"[^\"]*+\")++|(?>`[^`]*+`)++"
+    rf"|{QUOTED_PATTERN}|{VARIABLE_PATTERN}|{IDENTIFIER_CHAR_PATTERN}++|\|\||\S)",
     re.DOTALL | re.ASCII,
 )
 
 
-class Operand(NamedTuple):
+class ConstantOperand(NamedTuple):
     """A constant function argument: the size of its literals, and its parameter numbers."""
 
     literal_bytes: int
     parameters: tuple[int, ...]
 
 
-class Allowance(NamedTuple):
+class StatementLimits(NamedTuple):
     """The size limits and function replacements that keep each call in a statement short."""
 
-    value_bytes: int = VALUE_BYTES_MAX
-    pattern_bytes: int = SHORT_PATTERN_BYTES
-    replaced: frozenset[str] = frozenset()  # built-in functions to replace
+    max_value_bytes: int = MAX_VALUE_BYTES
+    max_pattern_bytes: int = SHORT_PATTERN_BYTES
+    replaced_functions: frozenset[str] = frozenset()  # built-in functions to replace
     literal_bytes: int = 0  # of the longest literal in a view
     # Replaces ``max_value_bytes`` if the statement uses an FTS5 table.
-    full_text_bytes: int = VALUE_BYTES_MAX
+    full_text_bytes: int = MAX_VALUE_BYTES
 
-    def joined(self, other: Allowance) -> Allowance:
+    def merge(self, other: StatementLimits) -> StatementLimits:
         """Return the limits for a statement that needs both these limits and ``other``."""
-        if other is UNRESTRICTED:
+        if other is DEFAULT_LIMITS:
             return self
-        return Allowance(
-            min(self.value_bytes, other.value_bytes),
-            max(self.pattern_bytes, other.pattern_bytes),
-            self.replaced | other.replaced,
+        return StatementLimits(
+            min(self.max_value_bytes, other.max_value_bytes),
+            max(self.max_pattern_bytes, other.max_pattern_bytes),
+            self.replaced_functions | other.replaced_functions,
             max(self.literal_bytes, other.literal_bytes),
             min(self.full_text_bytes, other.full_text_bytes),
         )
 
-    def explain(self, message: str) -> str:
+    def explain_error(self, message: str) -> str:
         """Add an explanation to a SQLite error message if one of these limits caused the error."""
-        if message == "string or blob too big" and self.value_bytes < VALUE_BYTES_MAX:
+        if message == "string or blob too big" and self.max_value_bytes < MAX_VALUE_BYTES:
             return (
-                f"{message}: values and rows can have {self.value_bytes} bytes in a statement "
+                f"{message}: values and rows can have {self.max_value_bytes} bytes in a statement "
                 "with a long or computed pattern, full-text query, JSON patch or polygon. "
                 "Bind a shorter one as a parameter"
             )
         if message == "LIKE or GLOB pattern too complex":
-            return f"{message}: it can have {self.pattern_bytes} bytes here. Bind it as a parameter"
+            return f"{message}: it can have {self.max_pattern_bytes} bytes here. Bind it as a parameter"
         return message
 
 
-UNRESTRICTED: Final = Allowance()
+DEFAULT_LIMITS: Final = StatementLimits()
 
 
 class CostlyCalls:
@@ -122,10 +122,12 @@ class CostlyCalls:
     __slots__ = ("_calls", "_names")
 
     def __init__(self, sql: str) -> None:
-        self._calls: set[tuple[str, Operand | None]] = set()  # None: the argument is computed
+        self._calls: set[tuple[str, ConstantOperand | None]] = (
+            set()
+        )  # None: the argument is computed
         self._names: dict[int, str] = {}
-        tokens = tokens_of(sql)
-        numbering = Numbering()
+        tokens = tokenize(sql)
+        numbering = ParameterNumbering()
         numbers = array("q", (numbering.add(word) if _is_bound(word) else 0 for word in tokens))
         for name, start, is_operator in _arguments(tokens):
             self._calls.add((name, _operand(tokens, start, numbers, is_operator=is_operator)))
@@ -134,7 +136,7 @@ class CostlyCalls:
                 self._names[number] = numbering.names.get(number, "?")[1:]
 
     @classmethod
-    def of(cls, sql: str) -> CostlyCalls | None:
+    def find_in(cls, sql: str) -> CostlyCalls | None:
         """Return the costly calls in ``sql``, or None if it has none."""
         lowered = sql.lower()
         for stem in _STEMS:
@@ -143,61 +145,63 @@ class CostlyCalls:
                 return calls if calls._calls else None
         return None
 
-    def allowance(self, parameters: Any = ()) -> Allowance:
+    def limits_for(self, parameters: Any = ()) -> StatementLimits:
         """Return the limits for running the statement with these parameter values."""
-        allowance = UNRESTRICTED
+        allowance = DEFAULT_LIMITS
         for name, operand in self._calls:
             size_bytes = None if operand is None else self._size(operand, parameters)
-            allowance = allowance.joined(_allowance(name, size_bytes))
+            allowance = allowance.merge(_limits_for_call(name, size_bytes))
         return allowance
 
-    def _size(self, operand: Operand, parameters: Any) -> int:
+    def _size(self, operand: ConstantOperand, parameters: Any) -> int:
         size_bytes = operand.literal_bytes
         for number in operand.parameters:
             if isinstance(parameters, Mapping):
-                size_bytes += value_size(parameters.get(self._names[number]))
+                size_bytes += value_size_bytes(parameters.get(self._names[number]))
             elif 0 < number <= len(parameters):
-                size_bytes += value_size(parameters[number - 1])
+                size_bytes += value_size_bytes(parameters[number - 1])
         return size_bytes
 
 
-def _allowance(name: str, size_bytes: int | None) -> Allowance:
+def _limits_for_call(name: str, size_bytes: int | None) -> StatementLimits:
     """Return the limits for one call, given its argument's size (None if it is computed)."""
     if name in _REPLACEABLE:
         if size_bytes is not None and size_bytes <= _REPLACEABLE[name]:
-            return UNRESTRICTED
-        return Allowance(replaced=frozenset((name,)))
+            return DEFAULT_LIMITS
+        return StatementLimits(replaced_functions=frozenset((name,)))
     if name in _PATTERNS:
         pattern_bytes = _COMPUTED_PATTERN_BYTES if size_bytes is None else size_bytes
-        pattern_bytes = min(pattern_bytes, PATTERN_BYTES_MAX)
+        pattern_bytes = min(pattern_bytes, MAX_PATTERN_BYTES)
         if pattern_bytes <= SHORT_PATTERN_BYTES:
-            return UNRESTRICTED
-        return Allowance(_PATTERN_PRODUCT // pattern_bytes, pattern_bytes)
+            return DEFAULT_LIMITS
+        return StatementLimits(_PATTERN_PRODUCT // pattern_bytes, pattern_bytes)
     if name == _MATCH:
         if size_bytes is None:
-            return Allowance(full_text_bytes=_COMPUTED_QUERY_BYTES)
+            return StatementLimits(full_text_bytes=_COMPUTED_QUERY_BYTES)
         is_short = size_bytes <= _FULL_TEXT_QUERY_BYTES
-        return UNRESTRICTED if is_short else Allowance(full_text_bytes=_FULL_TEXT_QUERY_BYTES)
+        return (
+            DEFAULT_LIMITS if is_short else StatementLimits(full_text_bytes=_FULL_TEXT_QUERY_BYTES)
+        )
     product = _PATCH_PRODUCT if name in _PATCHES else _SHAPE_BYTES**2
     value_bytes = isqrt(product) if size_bytes is None else product // max(1, size_bytes)
-    return UNRESTRICTED if value_bytes >= VALUE_BYTES_MAX else Allowance(value_bytes)
+    return DEFAULT_LIMITS if value_bytes >= MAX_VALUE_BYTES else StatementLimits(value_bytes)
 
 
-def value_size(value: Any) -> int:
+def value_size_bytes(value: Any) -> int:
     """Return the size in bytes of a bound value as SQLite's text or blob."""
     if isinstance(value, str):
         return len(value) if value.isascii() else len(value.encode(errors="replace"))
     return len(value) if isinstance(value, bytes) else _NUMBER_BYTES
 
 
-def longest_literal(sql: str) -> int:
+def longest_literal_bytes(sql: str) -> int:
     """Return the size in bytes of the longest token of a text."""
-    return max(map(value_size, tokens_of(sql)), default=0)
+    return max(map(value_size_bytes, tokenize(sql)), default=0)
 
 
-def tokens_of(sql: str) -> list[str]:
+def tokenize(sql: str) -> list[str]:
     """Split ``sql`` into tokens as SQLite does, omitting whitespace and comments."""
-    return deduplicated(found[1] for found in TOKENS.finditer(sql) if found[1])
+    return intern_strings(found[1] for found in TOKEN_PATTERN.finditer(sql) if found[1])
 
 
 def _is_bound(word: str) -> bool:
@@ -236,11 +240,11 @@ def _is_operator(tokens: Sequence[str], at: int) -> bool:
 
 def _operand(
     tokens: Sequence[str], start: int, numbers: Sequence[int], *, is_operator: bool
-) -> Operand | None:
+) -> ConstantOperand | None:
     """Return the expression at ``start`` if it is made of constants, or None if it is not."""
     size_bytes, parameters, depth, expects_term = 0, [], 0, True
-    window = [*tokens[start : start + _OPERAND_TOKENS_MAX + 1], ";", ";"]
-    for at, word in enumerate(window[:_OPERAND_TOKENS_MAX]):
+    window = [*tokens[start : start + _MAX_OPERAND_TOKENS + 1], ";", ";"]
+    for at, word in enumerate(window[:_MAX_OPERAND_TOKENS]):
         if word == "(" and expects_term:
             depth += 1
         elif expects_term and window[at + 1] == "(" and word.lower() in _TRANSPARENT:
@@ -250,13 +254,13 @@ def _operand(
             if _is_bound(word):
                 parameters.append(numbers[start + at])
             elif word[-1] == "'" or word.lower() == "null":
-                size_bytes += value_size(word) - 2
+                size_bytes += value_size_bytes(word) - 2
             elif word.isascii() and word.isdigit():
                 size_bytes += max(4, len(word))
             else:
                 return None
         elif word == "," and depth == 1 and is_operator and window[0] == "(":
-            return Operand(size_bytes, tuple(parameters))  # like(pattern, text)
+            return ConstantOperand(size_bytes, tuple(parameters))  # like(pattern, text)
         elif word == "||" or (word == "," and depth):
             expects_term = True
         elif word == ")" and depth:
@@ -264,7 +268,7 @@ def _operand(
         else:
             continues = word.lower() in ("collate", "-", ".")
             is_end = word in (",", ")") or (is_operator and not continues)
-            return Operand(size_bytes, tuple(parameters)) if is_end and not depth else None
+            return ConstantOperand(size_bytes, tuple(parameters)) if is_end and not depth else None
     return None
 
 
@@ -278,43 +282,47 @@ class SchemaCosts:
 
         Definitions that were already in the ``earlier`` schema are not analyzed again.
         """
-        known = {} if earlier is None else earlier.by_text
-        self.by_text: dict[int, Allowance] = {}
-        self._by_name: dict[str, Allowance] = {}
-        self._of_tables = UNRESTRICTED
-        self.replaced: frozenset[str] = frozenset()  # built-in functions to replace
+        known = {} if earlier is None else earlier.limits_by_text_hash
+        self.limits_by_text_hash: dict[int, StatementLimits] = {}
+        self._by_name: dict[str, StatementLimits] = {}
+        self._of_tables = DEFAULT_LIMITS
+        self.replaced_functions: frozenset[str] = frozenset()  # built-in functions to replace
         self._fts5_tables: set[str] = set()
-        self.older_fts_tables: set[str] = set()
+        self.fts3_fts4_tables: set[str] = set()
         for kind, name, table, sql in objects:
             if kind == "table" and (fts := _FTS_MODULE.search(sql)):
-                (self._fts5_tables if fts[1] == "5" else self.older_fts_tables).add(name.lower())
-            allowance = self.by_text[hash(sql)] = known.get(hash(sql)) or _of_definition(sql)
-            if allowance is UNRESTRICTED:
+                (self._fts5_tables if fts[1] == "5" else self.fts3_fts4_tables).add(name.lower())
+            allowance = self.limits_by_text_hash[hash(sql)] = known.get(
+                hash(sql)
+            ) or _limits_for_definition(sql)
+            if allowance is DEFAULT_LIMITS:
                 continue
-            self.replaced |= allowance.replaced
+            self.replaced_functions |= allowance.replaced_functions
             key = (table if kind == "index" else name).lower()
-            self._by_name[key] = allowance.joined(self._by_name.get(key, UNRESTRICTED))
+            self._by_name[key] = allowance.merge(self._by_name.get(key, DEFAULT_LIMITS))
             if kind in ("table", "index"):
-                self._of_tables = self._of_tables.joined(allowance)
+                self._of_tables = self._of_tables.merge(allowance)
 
     def __bool__(self) -> bool:
         return bool(self._by_name or self._fts5_tables)
 
-    def allowance(self, own: Allowance, names: Collection[str], *, any_table: bool) -> Allowance:
+    def limits_for(
+        self, own: StatementLimits, names: Collection[str], *, any_table: bool
+    ) -> StatementLimits:
         """Return the limits for a statement that uses these tables, views and triggers."""
-        allowance = own.joined(self._of_tables) if any_table else own
+        allowance = own.merge(self._of_tables) if any_table else own
         for name in names:
-            allowance = allowance.joined(self._by_name.get(name, UNRESTRICTED))
-        if allowance is UNRESTRICTED or self._fts5_tables.isdisjoint(names):
+            allowance = allowance.merge(self._by_name.get(name, DEFAULT_LIMITS))
+        if allowance is DEFAULT_LIMITS or self._fts5_tables.isdisjoint(names):
             return allowance
-        return allowance.joined(Allowance(allowance.full_text_bytes))
+        return allowance.merge(StatementLimits(allowance.full_text_bytes))
 
 
-def _of_definition(sql: str) -> Allowance:
-    calls = CostlyCalls.of(sql)
-    allowance = UNRESTRICTED if calls is None else calls.allowance()
+def _limits_for_definition(sql: str) -> StatementLimits:
+    calls = CostlyCalls.find_in(sql)
+    allowance = DEFAULT_LIMITS if calls is None else calls.limits_for()
     if len(sql) > _LONG_TEXT_BYTES:
-        return allowance.joined(Allowance(literal_bytes=longest_literal(sql)))
+        return allowance.merge(StatementLimits(literal_bytes=longest_literal_bytes(sql)))
     return allowance
 
 

@@ -19,39 +19,43 @@ from dqlite_py.errors import (
     TransactionEnded,
 )
 from dqlite_py.seams import Clock
-from dqlite_py.sqlite.batch import BatchRunner, Budget, Job
-from dqlite_py.sqlite.checkpoint import CheckpointResult, copy_frames
-from dqlite_py.sqlite.connections import open_bare, translate, translate_at_open
-from dqlite_py.sqlite.open_connections import OpenConnections, Opening
-from dqlite_py.sqlite.positions import Hold, Holds, Position
-from dqlite_py.sqlite.readers import Stop
-from dqlite_py.sqlite.replacement import LOCK_BYTE, Replacement, write_pages
-from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.batch import BatchRunner, TransactionBudget, WriteJob
+from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
+from dqlite_py.sqlite.connections import open_unconfigured, translate_error, translate_open_error
+from dqlite_py.sqlite.open_connections import ConnectionFactory, OpenConnections
+from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
+from dqlite_py.sqlite.readers import ReadCancellation
+from dqlite_py.sqlite.replacement import (
+    LOCK_BYTE_OFFSET,
+    ReplacementSource,
+    write_replacement_pages,
+)
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
 from dqlite_py.vfs.frames import (
-    Before,
     FrameBatch,
     LargeCommit,
-    capture,
+    PreviousPageReader,
+    capture_commit,
     decode,
+    drop_checkpointed_frames,
     encode_deltas,
-    forget_saved,
-    forget_superseded,
-    inject,
-    rollback,
+    inject_frames,
+    prune_superseded_pages,
+    roll_back_frames,
 )
 from dqlite_py.vfs.genesis import (
-    HEADER_BYTES,
-    genesis_image,
-    keys_hold,
-    page_count_of,
-    page_size_of,
+    DATABASE_HEADER_BYTES,
+    empty_database_image,
+    enforces_foreign_keys,
+    page_count_from_header,
+    page_size_from_header,
 )
-from dqlite_py.vfs.overflow import Overflow
-from dqlite_py.vfs.sums import DamagedPageError, PageSums
+from dqlite_py.vfs.overflow import WalOverflow
+from dqlite_py.vfs.sums import DamagedPageError, PageChecksums
 from dqlite_py.vfs.wal import (
     CHECKPOINT_LOCK,
-    LOST,
+    LOST_PAGE,
     NO_LIMIT,
     MainFileOpener,
     VirtualWal,
@@ -59,11 +63,11 @@ from dqlite_py.vfs.wal import (
     open_real_file,
 )
 
-__all__ = ["BatchOutcome", "CheckpointResult", "Database", "Position"]
+__all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 
 T = TypeVar("T")
 UNLIMITED_BYTES: Final = 1 << 50
-READ_BYTES_MAX: Final = 128 << 10  # per read, because apsw holds the GIL while it reads
+MAX_FILE_READ_BYTES: Final = 128 << 10  # per read, because apsw holds the GIL while it reads
 
 
 class BatchOutcome(NamedTuple):
@@ -71,10 +75,10 @@ class BatchOutcome(NamedTuple):
 
     results: list[Any]
     batch: FrameBatch | LargeCommit | None
-    position: Position
+    position: WalPosition
 
 
-def _nothing() -> None:
+def _no_hook() -> None:
     """Do nothing. This is the default ``first_step`` hook of a read."""
 
 
@@ -84,10 +88,10 @@ def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalInd
     Call this after the replay, which restores the pages that an interrupted checkpoint did not
     write. SQLite would read a missing page as zeros, or a truncated file as a smaller database.
     """
-    size_bytes, (frames, page_count) = file.xFileSize(), index.end()
-    page_count = page_count or page_count_of(file.xRead(HEADER_BYTES, 0))
+    size_bytes, (frames, page_count) = file.xFileSize(), index.frame_and_page_count()
+    page_count = page_count or page_count_from_header(file.xRead(DATABASE_HEADER_BYTES, 0))
     missing = set(range(size_bytes // wal.page_size + 1, page_count + 1))
-    missing.difference_update(wal.numbers[:frames], (LOCK_BYTE // wal.page_size + 1,))
+    missing.difference_update(wal.page_numbers[:frames], (LOCK_BYTE_OFFSET // wal.page_size + 1,))
     if missing:
         detail = f"{size_bytes} bytes long, without page {min(missing)} of {page_count}"
         raise CorruptFile(path=path, detail=detail)
@@ -109,10 +113,10 @@ class Database:
         page_size: int,
         clock: Clock | None = None,
         open_main_file: MainFileOpener | None = None,
-        overflow: Overflow | None = None,
-        sums: PageSums | None = None,
+        overflow: WalOverflow | None = None,
+        checksums: PageChecksums | None = None,
         temporary: TemporaryFiles | None = None,
-        large_bytes: int = UNLIMITED_BYTES,
+        large_commit_bytes: int = UNLIMITED_BYTES,
         writer_cache_kib: int = 4096,
         reader_cache_kib: int = 1024,
     ) -> None:
@@ -130,56 +134,64 @@ class Database:
         self.path, self.page_size, self._clock = path, page_size, clock
         self._writer_cache_kib, self._reader_cache_kib = writer_cache_kib, reader_cache_kib
         self._wal = VirtualWal(page_size, overflow)
-        self._large_frames = large_bytes // page_size
-        self._kept_frames = self._large_frames if overflow is not None else NO_LIMIT
-        self._ahead = self.batches_ahead = 0  # of an unfinished multi-part commit
+        self._large_frames = large_commit_bytes // page_size
+        self._max_memory_frames = self._large_frames if overflow is not None else NO_LIMIT
+        self._staged_frames = self.staged_batches = 0  # of an unfinished multi-part commit
         self._reader_count = 0
-        self._captured_on = Position(0, 0, 0)  # the state that the latest commit was applied to
+        self._last_commit_start = WalPosition(
+            0, 0, 0
+        )  # the state that the latest commit was applied to
         # For each page with a delta since the last checkpoint: the position its latest delta is
         # based on.
-        self._deltas: dict[int, Position] = {}
+        self._deltas: dict[int, WalPosition] = {}
         # The error from reading the page that a delta is based on.
         self._damage: CorruptFile | None = None
-        self.sums = sums or PageSums(page_size)
-        self._vfs = DatabaseVFS(self._wal, open_main_file or open_real_file, self.sums, temporary)
+        self.checksums = checksums or PageChecksums(page_size)
+        self._vfs = DatabaseVFS(
+            self._wal, open_main_file or open_real_file, self.checksums, temporary
+        )
         self._vfs.refuse_foreign_files(path)
-        self._opened: OpenConnections | None = None
-        self._replaying, self._dormant, self._closed = True, False, False
-        self._keys_hold = False  # read from the first page whenever the connections are opened
-        self._held: Position | None = None  # of the open interactive transaction
-        self._holds = Holds()
-        self.budget: Budget | None = None  # applies to transactions that begin later
-        self._open_locker()
+        self._connections: OpenConnections | None = None
+        self._replaying, self._is_dormant, self._closed = True, False, False
+        self._enforces_foreign_keys = (
+            False  # read from the first page whenever the connections are opened
+        )
+        self._transaction_start: WalPosition | None = None  # of the open interactive transaction
+        self._pins = WalPins()
+        self.budget: TransactionBudget | None = None  # applies to transactions that begin later
+        self._open_lock_connection()
         self._position = self._committed = self._end()
 
     @staticmethod
-    def create_genesis(page_size: int) -> bytes:
+    def create_empty_image(page_size: int) -> bytes:
         """Return the initial content of a database file, which is identical on all members."""
-        return genesis_image(page_size)
+        return empty_database_image(page_size)
 
-    def _open_locker(self) -> None:
+    def _open_lock_connection(self) -> None:
         """Open the connection that holds the file lock and the wal-index, and runs no SQL."""
         try:
-            self._locker = SUPERVISOR.retrying(partial(open_bare, self._vfs, self.path))
+            self._lock_connection = STATEMENT_SUPERVISOR.retry_on_oom(
+                partial(open_unconfigured, self._vfs, self.path)
+            )
             file = self._vfs.latest_main_file
             if file is None:
                 raise InvariantBroken(detail="SQLite did not open the database file")
             self._file = file
             file.xLock(apsw.SQLITE_LOCK_SHARED)
-            header = file.xRead(HEADER_BYTES, 0)
+            header = file.xRead(DATABASE_HEADER_BYTES, 0)
         except apsw.Error as error:
             raise DiskFailed(path=self.path, detail=f"{type(error).__name__}: {error}") from error
-        found = page_size_of(header)
-        if found != self.page_size:
-            self._locker.close()
+        page_size = page_size_from_header(header)
+        if page_size != self.page_size:
+            self._lock_connection.close()
             self._vfs.unregister()
-            raise CorruptFile(path=self.path, detail=f"page size {found}, not {self.page_size}")
-        self._index = WalIndex(self._locker, self.page_size)
+            raise CorruptFile(path=self.path, detail=f"page size {page_size}, not {self.page_size}")
+        self._index = WalIndex(self._lock_connection, self.page_size)
         # Also verifies that the wal-index is not in a -shm file.
         self._vfs.refuse_foreign_files(self.path)
         # The file may be longer than the database on this member only (see ``copy_file``). A log
         # entry must not count the pages beyond the end.
-        self._index.initialise(page_count_of(header))
+        self._index.initialise(page_count_from_header(header))
 
     # --- opening and closing ----------------------------------------------------------------------
     def open_sql(self, readers: int) -> None:
@@ -189,39 +201,41 @@ class Database:
         Raises CorruptFile or DiskFailed if SQLite cannot read the database.
         """
         self.end_replay(readers)
-        self.wake()
+        self.ensure_connections()
 
     def end_replay(self, readers: int) -> None:
         """End the replay, but open no connection until a write or ``ensure_connections``."""
-        if self._opened is not None:
+        if self._connections is not None:
             raise InvariantBroken(detail="the database is open for SQL already")
-        self.sums.forget(self._wal.numbers)  # an interrupted checkpoint may have torn these pages
+        self.checksums.invalidate(
+            self._wal.page_numbers
+        )  # an interrupted checkpoint may have torn these pages
         self._replaying = False
         self._reader_count = readers
-        self._dormant = True
+        self._is_dormant = True
 
     @property
-    def dormant(self) -> bool:
+    def is_dormant(self) -> bool:
         """Whether the connections are closed until ``ensure_connections`` runs. Thread-safe."""
-        return self._dormant
+        return self._is_dormant
 
-    def wake(self) -> None:
+    def ensure_connections(self) -> None:
         """Open the connections if the database is dormant. Raises CorruptFile or DiskFailed."""
-        if self._dormant:
+        if self._is_dormant:
             self._open_connections()
-            self._dormant = False
+            self._is_dormant = False
 
-    def rest(self) -> None:
+    def close_idle_connections(self) -> None:
         """Close all connections until they are needed again. Does nothing if one is in use."""
-        opened = self._opened
-        if opened is not None and self._held is None and not opened.readers.in_use:
+        opened = self._connections
+        if opened is not None and self._transaction_start is None and not opened.readers.in_use:
             try:
                 opened.close()
             except ReadersBusy:
                 opened.readers.paused = False
                 return
-            self._opened = None
-            self._dormant = True
+            self._connections = None
+            self._is_dormant = True
 
     def close(self) -> None:
         """Close the database without a checkpoint; changes not in the file are in the Raft log.
@@ -240,17 +254,17 @@ class Database:
         finally:
             if not self._closed:
                 self._index.unlock(CHECKPOINT_LOCK)
-        self._wal.drop_from(0)  # this also frees the overflow files
+        self._wal.truncate_frames(0)  # this also frees the overflow files
         self._index.unmap()
-        self._locker.close()
+        self._lock_connection.close()
         self._vfs.unregister()
 
     def _open_connections(self) -> None:
         """Open all connections. If one cannot be opened, none stays open."""
         try:
             _require_pages(self.path, self._file, self._wal, self._index)
-            self._keys_hold = keys_hold(self._first_page())
-            opening = Opening(
+            self._enforces_foreign_keys = enforces_foreign_keys(self._first_page())
+            opening = ConnectionFactory(
                 self.path,
                 self._vfs,
                 self._wal,
@@ -258,29 +272,29 @@ class Database:
                 self._clock,
                 writer_cache_kib=self._writer_cache_kib,
                 reader_cache_kib=self._reader_cache_kib,
-                foreign_keys=self._keys_hold,
+                foreign_keys=self._enforces_foreign_keys,
             )
-            open_all = partial(opening.open, self._reader_count, self._kept_frames)
-            self._opened = SUPERVISOR.retrying(open_all)
+            open_all = partial(opening.open, self._reader_count, self._max_memory_frames)
+            self._connections = STATEMENT_SUPERVISOR.retry_on_oom(open_all)
         except apsw.Error as error:
-            raise translate_at_open(error, self.path) from error
+            raise translate_open_error(error, self.path) from error
 
     def _first_page(self) -> bytes:
         """Return the current first page, verified. Raises apsw.Error.
 
         The header in the file has no valid checksum while the WAL has a newer page.
         """
-        frame = self._wal.newest(self._index.max_frame).get(1)
-        return self._file.xRead(self.page_size, 0) if frame is None else self._wal.image(frame)
+        frame = self._wal.latest_frame_by_page(self._index.max_frame).get(1)
+        return self._file.xRead(self.page_size, 0) if frame is None else self._wal.read_page(frame)
 
     def _close_connections(self) -> None:
         """Close all connections. Raises ReadersBusy like ``OpenConnections.close``."""
-        if self._opened is not None:
-            self._opened.close()
-            self._opened = None
+        if self._connections is not None:
+            self._connections.close()
+            self._connections = None
 
     @contextmanager
-    def _no_checkpoint(self) -> Iterator[None]:
+    def _checkpoint_lock(self) -> Iterator[None]:
         """Hold the checkpoint lock. Raises ReadersBusy if it is already held."""
         if not self._index.try_lock(CHECKPOINT_LOCK):
             raise ReadersBusy
@@ -290,15 +304,15 @@ class Database:
             self._index.unlock(CHECKPOINT_LOCK)
 
     # --- positions --------------------------------------------------------------------------------
-    def _end(self) -> Position:
-        frames, page_count = self._index.end()
-        return Position(self._wal.generation, self._wal.forgotten + frames, page_count)
+    def _end(self) -> WalPosition:
+        frames, page_count = self._index.frame_and_page_count()
+        return WalPosition(self._wal.generation, self._wal.dropped_frames + frames, page_count)
 
-    def position(self) -> Position:
+    def position(self) -> WalPosition:
         """Return the current end of the WAL, including speculative frames. Thread-safe."""
         return self._position
 
-    def set_committed(self, position: Position) -> None:
+    def set_committed(self, position: WalPosition) -> None:
         """Record that Raft has committed all frames up to ``position``. Thread-safe.
 
         Positions must be passed in the order in which ``execute_batch`` returned them.
@@ -310,7 +324,7 @@ class Database:
         self._committed = position
 
     @property
-    def speculative(self) -> bool:
+    def has_speculation(self) -> bool:
         """Whether the WAL has frames that Raft has not committed yet. Thread-safe."""
         return self._position != self._committed
 
@@ -318,83 +332,87 @@ class Database:
     def wal_bytes(self) -> int:
         """The memory used by the virtual WAL, in bytes. Thread-safe."""
         wal = self._wal  # a pruned page counts as a quarter, because the Raft log still has it
-        return (len(wal.images) - wal.overflowing - wal.superseded * 3 // 4) * wal.frame_bytes
+        return (
+            len(wal.page_images) - wal.overflow_frames - wal.superseded_frames * 3 // 4
+        ) * wal.frame_bytes
 
     @property
-    def overflows(self) -> bool:
+    def has_overflow_frames(self) -> bool:
         """Whether the overflow files have frames that a checkpoint could free. Thread-safe."""
-        return self._wal.overflowing > 0 and not self._ahead
+        return self._wal.overflow_frames > 0 and not self._staged_frames
 
     @property
-    def saved_bytes(self) -> int:
+    def checkpointed_wal_bytes(self) -> int:
         """The size of the checkpointed frames that the WAL retains for readers. Thread-safe."""
-        return self._wal.saved * self._wal.frame_bytes
+        return self._wal.checkpointed_frames * self._wal.frame_bytes
 
     @property
     def size_bytes(self) -> int:
         """The size of the database in bytes, including speculative changes. Thread-safe."""
-        return self._index.end()[1] * self.page_size or self._file.xFileSize()
+        return self._index.frame_and_page_count()[1] * self.page_size or self._file.xFileSize()
 
     @property
-    def checkpoint_bytes(self) -> int:
+    def checkpoint_space_bytes(self) -> int:
         """The disk space that the next checkpoint needs for growth and undo pages. Thread-safe."""
-        if self._wal.saved == self._index.max_frame:
+        if self._wal.checkpointed_frames == self._index.max_frame:
             return 0
         try:
             growth_bytes = max(0, self.size_bytes - self._file.xFileSize())
         except apsw.Error as error:
-            raise translate(error, self.path) from error
+            raise translate_error(error, self.path) from error
         return growth_bytes + len(self._deltas) * self.page_size
 
     # --- writing ----------------------------------------------------------------------------------
-    def inject(self, batch: FrameBatch) -> Position:
+    def inject_commit(self, batch: FrameBatch) -> WalPosition:
         """Append a committed batch to the WAL, make it visible, and return the new end of the WAL.
 
         This is also allowed during replay. Raises InvariantBroken if there are speculative frames
         or a local write transaction is open.
         """
         self._inject(batch, is_last=True)
-        self._ahead = self.batches_ahead = 0
+        self._staged_frames = self.staged_batches = 0
         return self._position
 
-    def inject_ahead(self, batch: FrameBatch) -> None:
+    def stage_frames(self, batch: FrameBatch) -> None:
         """Append part of a large committed transaction to the WAL without making it visible.
 
         ``inject_commit`` appends the last part and publishes all parts. Until then
         ``discard_staged_frames`` can remove them. Raises like ``inject_commit``.
         """
-        self._ahead = self._inject(batch, is_last=False)
-        self.batches_ahead += 1
+        self._staged_frames = self._inject(batch, is_last=False)
+        self.staged_batches += 1
 
     def _inject(self, batch: FrameBatch, *, is_last: bool) -> int:
-        if self.speculative:
+        if self.has_speculation:
             raise InvariantBroken(detail="pages arrive on top of speculation")
-        if self._wal.saved:
-            self.restart_wal(briefly=True)
-        self._thin_out()
+        if self._wal.checkpointed_frames:
+            self.restart_wal(limit_pause=True)
+        self._prune_superseded()
         wal, index = self._wal, self._index
-        ahead = inject(wal, index, batch, self._ahead, self._kept_frames, is_last=is_last)
+        ahead = inject_frames(
+            wal, index, batch, self._staged_frames, self._max_memory_frames, is_last=is_last
+        )
         self._position = self._committed = self._end()
         return ahead
 
-    def put_aside(self) -> None:
+    def spill_wal_to_disk(self) -> None:
         """Put all further frames in the overflow files, because no checkpoint will free memory."""
-        self._kept_frames = 0
+        self._max_memory_frames = 0
 
-    def forget_ahead(self) -> None:
+    def discard_staged_frames(self) -> None:
         """Remove the frames added by ``stage_frames``, whose last part will never arrive."""
-        if self._ahead:
-            self._ahead = self.batches_ahead = 0
-            self._wal.drop_from(self._index.max_frame)
+        if self._staged_frames:
+            self._staged_frames = self.staged_batches = 0
+            self._wal.truncate_frames(self._index.max_frame)
 
     def execute_batch(
         self,
-        jobs: Sequence[Job],
+        jobs: Sequence[WriteJob],
         *,
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
         max_frames_bytes: int = UNLIMITED_BYTES,
-        refuses_first: bool = False,
+        validates_before_writing: bool = False,
     ) -> BatchOutcome:
         """Run ``jobs`` in one transaction, each atomically, and capture the changed pages.
 
@@ -403,60 +421,69 @@ class Database:
         pages. Nothing has changed then, and the caller may retry with fewer jobs. See
         ``BatchRunner.run``.
         """
-        runner, before = self._writing()
+        runner, before = self._prepare_write()
         max_frames = max(1, max_frames_bytes // self.page_size)
-        frames, done = self._place(before), False
+        frames, done = self._frame_offset(before), False
         try:
-            results = SUPERVISOR.retrying(
+            results = STATEMENT_SUPERVISOR.retry_on_oom(
                 lambda: runner.run(
-                    jobs, mark, restore, frames, max_frames, refuses_first=refuses_first
+                    jobs,
+                    mark,
+                    restore,
+                    frames,
+                    max_frames,
+                    validates_before_writing=validates_before_writing,
                 )
             )
             done = True
         finally:
-            batch = self._ended(before, done)
+            batch = self._finish_transaction(before, done)
         return BatchOutcome(results, batch, self._position)
 
-    def _writing(self) -> tuple[BatchRunner, Position]:
+    def _prepare_write(self) -> tuple[BatchRunner, WalPosition]:
         """Prepare the WAL for a new transaction, and return its runner and start position."""
-        if self._dormant:
-            self.wake()
-        opened, position = self._opened or self._sql(), self._position
-        if self._held is not None:
+        if self._is_dormant:
+            self.ensure_connections()
+        opened, position = self._connections or self._require_connections(), self._position
+        if self._transaction_start is not None:
             raise InvariantBroken(detail="a batch while a transaction is open")
-        self.forget_ahead()
-        if self._wal.saved:
-            self.restart_wal(briefly=True)
+        self.discard_staged_frames()
+        if self._wal.checkpointed_frames:
+            self.restart_wal(limit_pause=True)
             position = self._position
-        self._thin_out()
-        if self._wal.forgotten + self._index.max_frame != position.max_frame:
+        self._prune_superseded()
+        if self._wal.dropped_frames + self._index.max_frame != position.max_frame:
             raise InvariantBroken(detail="the WAL moved outside of a batch")
         opened.runner.budget = self.budget
         return opened.runner, position
 
-    def _thin_out(self) -> None:
+    def _prune_superseded(self) -> None:
         """Free page images that later committed frames supersede; index pages change very often."""
         end = self._committed  # read before the pins, so that a later pin cannot be older
-        held = self._holds.latest() or Position(self._wal.generation, 0, 0)
-        if end.generation == held.generation == self._wal.generation:
-            forget_superseded(self._wal, self._index, self._place(held), self._place(end))
+        pinned = self._pins.latest_pinned() or WalPosition(self._wal.generation, 0, 0)
+        if end.generation == pinned.generation == self._wal.generation:
+            prune_superseded_pages(
+                self._wal, self._index, self._frame_offset(pinned), self._frame_offset(end)
+            )
 
-    def _place(self, position: Position) -> int:
+    def _frame_offset(self, position: WalPosition) -> int:
         """Return the number of retained WAL frames up to ``position``. Writer thread only."""
-        return position.max_frame - self._wal.forgotten
+        return position.max_frame - self._wal.dropped_frames
 
-    def _ended(self, before: Position, done: bool) -> FrameBatch | LargeCommit | None:
+    def _finish_transaction(
+        self, before: WalPosition, done: bool
+    ) -> FrameBatch | LargeCommit | None:
         """Capture the frames of the transaction that began at ``before``; None if it wrote none."""
-        wal, first = self._wal, self._place(before)
-        end, page_count = self._index.end()
+        wal, first = self._wal, self._frame_offset(before)
+        end, page_count = self._index.frame_and_page_count()
         if not done or end == first:
-            wal.drop_from(first)
+            wal.truncate_frames(first)
             self._position = before
             return None
-        batch = capture(wal, first, end, self._large_frames)
+        batch = capture_commit(wal, first, end, self._large_frames)
         if batch.page_count != page_count:
             raise InvariantBroken(detail="the commit and the wal-index differ in size")
-        self._captured_on, self._position = before, self._end()
+        self._last_commit_start, self._position = before, self._end()
         return batch
 
     # --- page deltas ------------------------------------------------------------------------------
@@ -467,29 +494,31 @@ class Database:
         between members. A page of the file without a checksum may be damaged on this member, and
         then no other member could decode its delta.
         """
-        page_count = self._captured_on.page_count
-        before, sums = self._before(self._captured_on), self.sums
-        newest = self._wal.newest(self._place(self._captured_on))
+        page_count = self._last_commit_start.page_count
+        before, checksums = self._page_reader_at(self._last_commit_start), self.checksums
+        newest = self._wal.latest_frame_by_page(self._frame_offset(self._last_commit_start))
 
         def shared(number: int) -> bytes:
-            rests = number <= page_count and (number in newest or sums.has(number))
-            return before(number) if rests else LOST
+            is_shared = number <= page_count and (
+                number in newest or checksums.has_checksum(number)
+            )
+            return before(number) if is_shared else LOST_PAGE
 
         return encode_deltas(batch, shared)
 
-    def decode(self, data: bytes) -> FrameBatch:
+    def decode_commit(self, data: bytes) -> FrameBatch:
         """Decode the next commit, which is encoded as full pages or as deltas.
 
         A page is LOST_PAGE if this database lacks the image that its delta is based on.
         ``inject_commit`` accepts such a page, and reading it later reports it as damaged.
         """
-        return decode(data, self._before(self._position))
+        return decode(data, self._page_reader_at(self._position))
 
     def inject_encoded(self, data: bytes) -> CorruptFile | None:
         """Decode and inject a commit. Return an error if a page could not be reconstructed."""
         self._damage = None
-        batch = self.decode(data)
-        self.inject(batch)
+        batch = self.decode_commit(data)
+        self.inject_commit(batch)
         lost = next((number for number, image in batch.pages if not image), 0)
         if not lost:
             return None
@@ -500,25 +529,25 @@ class Database:
         detail = f"page {lost} is not the one on which a change in the log was made"
         return self._damage or CorruptFile(path=self.path, detail=detail)
 
-    def lacks_pages(self) -> bool:
+    def has_lost_pages(self) -> bool:
         """Return whether the current version of any page is LOST_PAGE."""
-        frames, page_count = self._index.end()
-        images, newest = self._wal.images, self._wal.newest(frames)
-        return any(images[at] == LOST for number, at in newest.items() if number <= page_count)
+        frames, page_count = self._index.frame_and_page_count()
+        images, newest = self._wal.page_images, self._wal.latest_frame_by_page(frames)
+        return any(images[at] == LOST_PAGE for number, at in newest.items() if number <= page_count)
 
-    def _before(self, end: Position) -> Before:
+    def _page_reader_at(self, end: WalPosition) -> PreviousPageReader:
         """Return a function that reads pages as of ``end``, and records them as bases of deltas."""
-        wal, noted = self._wal, self._deltas
-        newest = wal.newest(self._place(end))
+        wal, deltas = self._wal, self._deltas
+        newest = wal.latest_frame_by_page(self._frame_offset(end))
 
         def before(number: int) -> bytes:
-            noted[number] = end
+            deltas[number] = end
             frame = newest.get(number)
             try:
-                return self._in_file(number) if frame is None else wal.image(frame)
+                return self._read_file_page(number) if frame is None else wal.read_page(frame)
             except DamagedPageError as error:
                 self._damage = DamagedPage(path=self.path, detail=str(error), page=number)
-                return LOST
+                return LOST_PAGE
 
         return before
 
@@ -528,27 +557,32 @@ class Database:
 
         No batch may run in the meantime. Checkpoints may run, but cannot empty the WAL.
         """
-        runner, self._held = self._writing()
-        runner.begin(self._place(self._held), max(1, max_frames_bytes // self.page_size))
+        runner, self._transaction_start = self._prepare_write()
+        runner.begin(
+            self._frame_offset(self._transaction_start), max(1, max_frames_bytes // self.page_size)
+        )
 
-    def within(self, job: Callable[[apsw.Connection], T]) -> T:
+    def run_in_transaction(self, job: Callable[[apsw.Connection], T]) -> T:
         """Run ``job`` in the open transaction and return its result, or raise its error.
 
         Some errors end the transaction, so check ``can_continue_transaction`` afterwards.
         """
-        if self._held is None:
+        if self._transaction_start is None:
             raise TransactionEnded  # a rollback has ended it
-        return self._sql().runner.within(job)
+        return self._require_connections().runner.run_in_transaction(job)
 
     @property
-    def held(self) -> bool:
+    def has_open_transaction(self) -> bool:
         """Whether an interactive transaction has begun and not yet ended. Thread-safe."""
-        return self._held is not None
+        return self._transaction_start is not None
 
     @property
-    def holds(self) -> bool:
+    def can_continue_transaction(self) -> bool:
         """Whether an interactive transaction is open and SQLite has not rolled it back."""
-        return self._held is not None and self._sql().writer.in_transaction
+        return (
+            self._transaction_start is not None
+            and self._require_connections().writer.in_transaction
+        )
 
     def commit(self) -> BatchOutcome:
         """Commit the interactive transaction and capture its pages, which are still speculative.
@@ -556,84 +590,88 @@ class Database:
         Raises RequestTooLarge after rolling everything back, and InvariantBroken if a deferred
         foreign key is violated.
         """
-        before, self._held = self._held, None
+        before, self._transaction_start = self._transaction_start, None
         if before is None:
             raise InvariantBroken(detail="no transaction to commit")
         done = False
         try:
-            self._sql().runner.commit()
+            self._require_connections().runner.commit()
             done = True
         finally:
-            batch = self._ended(before, done)
+            batch = self._finish_transaction(before, done)
         return BatchOutcome([], batch, self._position)
 
-    def replace(self, replacement: Replacement) -> BatchOutcome:
+    def replace_contents(self, replacement: ReplacementSource) -> BatchOutcome:
         """Roll back the open transaction, and instead commit all pages of another database file.
 
         The schema cookie is incremented, so every connection on every member reloads the schema.
         Raises like ``write_replacement_pages``, after rolling everything back.
         """
-        schema_version: int = self.within(lambda writer: writer.pragma("schema_version"))
-        self.abandon()
-        _, before = self._writing()
+        schema_version: int = self.run_in_transaction(
+            lambda writer: writer.pragma("schema_version")
+        )
+        self.abort_transaction()
+        _, before = self._prepare_write()
         done = False
         try:
-            write_pages(
+            write_replacement_pages(
                 self._wal,
                 self._index,
                 replacement,
                 schema_version=schema_version + 1,
-                keys_hold=self._keys_hold,
-                kept_frames=self._kept_frames,
+                foreign_keys=self._enforces_foreign_keys,
+                max_memory_frames=self._max_memory_frames,
             )
             done = True
         finally:
-            batch = self._ended(before, done)
+            batch = self._finish_transaction(before, done)
         return BatchOutcome([], batch, self._position)
 
-    def abandon(self) -> None:
+    def abort_transaction(self) -> None:
         """Roll back the interactive transaction, if one is open."""
-        before, self._held = self._held, None
+        before, self._transaction_start = self._transaction_start, None
         if before is not None:
-            self._sql().runner.undo()
-            self._ended(before, False)
+            self._require_connections().runner.rollback()
+            self._finish_transaction(before, False)
 
     # --- rollback and WAL restart -----------------------------------------------------------------
-    def rollback_to_committed(self) -> Position:
+    def rollback_to_committed(self) -> WalPosition:
         """Discard all speculative frames, and return the committed position, the WAL's new end.
 
         If a read or a checkpoint is running, this interrupts the reads and raises ReadersBusy, and
         the caller must retry. New reads fail with ReadInterrupted from the first attempt until one
         succeeds. All connections are reopened, so no prepared statement survives.
         """
-        if self._opened is not None:
-            self.abandon()
+        if self._connections is not None:
+            self.abort_transaction()
         committed = self._committed
         if committed.generation != self._wal.generation:
             raise InvariantBroken(detail=f"committed {committed} is of an older WAL generation")
-        was_open = self._opened is not None
+        was_open = self._connections is not None
         self.pause_readers()
-        with self._no_checkpoint():
+        with self._checkpoint_lock():
             self._close_connections()
-            self._ahead = self.batches_ahead = 0
-            rollback(self._wal, self._index, self._place(committed), committed.page_count)
+            self._staged_frames = self.staged_batches = 0
+            roll_back_frames(
+                self._wal, self._index, self._frame_offset(committed), committed.page_count
+            )
         self._position = committed
         if was_open:
-            self._dormant = True  # it stays dormant if the connections cannot be opened
-            self.wake()
+            self._is_dormant = True  # it stays dormant if the connections cannot be opened
+            self.ensure_connections()
         return committed
 
-    def restart_wal(self, *, briefly: bool = False) -> bool:
+    def restart_wal(self, *, limit_pause: bool = False) -> bool:
         """Free the checkpointed WAL frames, unless a reader or a transaction needs them.
 
         Returns whether the WAL is now empty. Every write also does this, with ``limit_pause``.
         """
         wal = self._wal
-        if self._held is not None or self._ahead or self._closed:
+        if self._transaction_start is not None or self._staged_frames or self._closed:
             return False
-        if wal.saved:
-            saved = Position(wal.generation, wal.forgotten + wal.saved, 0)
-            if forget_saved(wal, self._index, briefly=briefly):
+        if wal.checkpointed_frames:
+            saved = WalPosition(wal.generation, wal.dropped_frames + wal.checkpointed_frames, 0)
+            if drop_checkpointed_frames(wal, self._index, limit_pause=limit_pause):
                 self._deltas = {n: end for n, end in self._deltas.items() if end >= saved}
                 if wal.generation != saved.generation:
                     self._position = self._committed = self._end()
@@ -643,8 +681,8 @@ class Database:
     def read(
         self,
         query: Callable[[apsw.Connection], T],
-        first_step: Callable[[], None] = _nothing,
-        stop: Stop | None = None,
+        first_step: Callable[[], None] = _no_hook,
+        stop: ReadCancellation | None = None,
     ) -> T:
         """Run ``query`` in one read transaction, on a reader thread with a pooled connection.
 
@@ -655,13 +693,17 @@ class Database:
         Raises ReadInterrupted (retry unless ``stop`` was cancelled), TooManyRequests if all
         connections are in use, StatementFailed or Fatal.
         """
-        return SUPERVISOR.retrying(partial(self._sql().readers.read, query, first_step, stop))
+        return STATEMENT_SUPERVISOR.retry_on_oom(
+            partial(self._require_connections().readers.read, query, first_step, stop)
+        )
 
     def read_statement(self, query: Callable[[apsw.Connection], T]) -> T:
         """Run a ``query`` of one statement like ``read``, but without an explicit transaction."""
-        return SUPERVISOR.retrying(partial(self._sql().readers.read, query, None))
+        return STATEMENT_SUPERVISOR.retry_on_oom(
+            partial(self._require_connections().readers.read, query, None)
+        )
 
-    def read_now(
+    def read_inline(
         self, query: Callable[[apsw.Connection], T], *, is_one_statement: bool = False
     ) -> T:
         """Run a short ``query`` on the event loop thread, which has its own read connection.
@@ -669,39 +711,41 @@ class Database:
         With ``is_one_statement`` there is no explicit transaction, which more than halves the cost.
         ``pause_readers`` does not affect this method. Raises ReadInterrupted during a rollback.
         """
-        first_step = None if is_one_statement else _nothing
-        return SUPERVISOR.retrying(partial(self._sql().loop_reader.read, query, first_step))
+        first_step = None if is_one_statement else _no_hook
+        return STATEMENT_SUPERVISOR.retry_on_oom(
+            partial(self._require_connections().loop_reader.read, query, first_step)
+        )
 
     def size_in_use_bytes(self) -> int:
         """Return the database size in bytes without free pages. Event loop thread only."""
-        pages: int = self.read_now(lambda connection: connection.pragma("freelist_count"))
+        pages: int = self.read_inline(lambda connection: connection.pragma("freelist_count"))
         return self.size_bytes - pages * self.page_size
 
     def pause_readers(self) -> None:
         """Make new reads fail with ReadInterrupted. Running reads continue. Thread-safe."""
-        opened = self._opened
+        opened = self._connections
         if opened is not None:
             opened.readers.paused = True
 
     def resume_readers(self) -> None:
         """Accept new reads again after ``pause_readers``. Thread-safe."""
-        opened = self._opened
+        opened = self._connections
         if opened is not None:
             opened.readers.paused = False
 
     def interrupt_readers(self, older_than_s: float = 0.0) -> int:
         """Interrupt the reads older than ``older_than_s``, and return their number. Thread-safe."""
-        opened = self._opened
+        opened = self._connections
         return 0 if opened is None else opened.readers.interrupt(older_than_s)
 
     @property
-    def reads_under_way(self) -> int:
+    def active_reads(self) -> int:
         """The number of running reads, excluding those on the event loop thread."""
-        opened = self._opened
+        opened = self._connections
         return 0 if opened is None else opened.readers.in_use
 
-    def _sql(self) -> OpenConnections:
-        opened = self._opened
+    def _require_connections(self) -> OpenConnections:
+        opened = self._connections
         if opened is None:
             if self._replaying:
                 raise InvariantBroken(detail="SQL before the replay is done")
@@ -709,14 +753,14 @@ class Database:
         return opened
 
     # --- checkpoint thread ------------------------------------------------------------------------
-    def hold(self) -> Hold:
+    def pin_committed(self) -> WalPin:
         """Pin the committed position, so its pages remain for a checkpoint. Event loop only."""
-        return self._holds.take(lambda: self._committed)
+        return self._pins.pin(lambda: self._committed)
 
     def checkpoint(
         self,
-        end: Position | None = None,
-        save: Callable[[set[int], Before], None] | None = None,
+        end: WalPosition | None = None,
+        save: Callable[[set[int], PreviousPageReader], None] | None = None,
     ) -> CheckpointResult:
         """Durably write the database state at ``end`` to its file. Checkpoint thread only.
 
@@ -731,22 +775,22 @@ class Database:
 
         def before_writing(numbers: set[int]) -> None:
             if save is not None:
-                save({one for one in numbers if one in self._deltas}, self._sound_in_file)
+                save({one for one in numbers if one in self._deltas}, self._read_file_page_or_lost)
 
-        with self._no_checkpoint():  # this also prevents a WAL restart
-            end = end or (_hold := self.hold()).position
+        with self._checkpoint_lock():  # this also prevents a WAL restart
+            end = end or (_hold := self.pin_committed()).position
             if end > self._committed:
                 raise InvariantBroken(detail=f"checkpoint of {end}, committed {self._committed}")
             # All frames of an older generation are already in the file.
-            frames = self._place(end) if end.generation == wal.generation else 0
+            frames = self._frame_offset(end) if end.generation == wal.generation else 0
             target = self._index, self._file, frames, end.page_count
             try:
-                complete = copy_frames(wal, *target, before_writing)
+                complete = checkpoint_frames(wal, *target, before_writing)
             except apsw.Error as error:
-                raise translate(error, self.path) from error
+                raise translate_error(error, self.path) from error
         return CheckpointResult(complete, end.max_frame)
 
-    def _in_file(self, number: int) -> bytes:
+    def _read_file_page(self, number: int) -> bytes:
         """Read a page from the file, or LOST_PAGE beyond its end. Raises DamagedPageError."""
         page_size = self.page_size
         try:
@@ -754,16 +798,16 @@ class Database:
         except DamagedPageError:
             raise
         except apsw.Error as error:
-            raise translate(error, self.path) from error
-        return image if len(image) == page_size else LOST
+            raise translate_error(error, self.path) from error
+        return image if len(image) == page_size else LOST_PAGE
 
-    def _sound_in_file(self, number: int) -> bytes:
+    def _read_file_page_or_lost(self, number: int) -> bytes:
         try:
-            return self._in_file(number)
+            return self._read_file_page(number)
         except DamagedPageError:
-            return LOST
+            return LOST_PAGE
 
-    def check_pages(self, first: int, count: int) -> int:
+    def verify_pages(self, first: int, count: int) -> int:
         """Verify up to ``count`` pages of the file, from ``first`` on. Checkpoint thread only.
 
         Missing checksums are computed. Returns the number of pages read, which is lower at the end
@@ -771,16 +815,16 @@ class Database:
         """
         file, page_size = self._file, self.page_size
         try:
-            there = min(self.size_bytes, file.xFileSize()) // page_size
-            count = max(0, min(count, there + 1 - first))
+            file_pages = min(self.size_bytes, file.xFileSize()) // page_size
+            count = max(0, min(count, file_pages + 1 - first))
             if count:
                 data = file.xRead(count * page_size, (first - 1) * page_size)
-                self.sums.learn(first, data)
+                self.checksums.compute_missing(first, data)
         except apsw.Error as error:
-            raise translate(error, self.path) from error
+            raise translate_error(error, self.path) from error
         return count
 
-    def read_image(self, offset: int, length: int) -> bytes:
+    def read_file_bytes(self, offset: int, length: int) -> bytes:
         """Read bytes from the database file; none once it is closed. Writer thread only.
 
         Raises DiskFailed or DamagedPage.
@@ -789,9 +833,9 @@ class Database:
             left = 0 if self._closed else max(0, self._file.xFileSize() - offset)
             return self._file.xRead(min(length, left), offset) if left else b""
         except apsw.Error as error:
-            raise translate(error, self.path) from error
+            raise translate_error(error, self.path) from error
 
-    def copy_image(self, write: Callable[[bytes], None], chunk_bytes: int) -> int:
+    def copy_file(self, write: Callable[[bytes], None], chunk_bytes: int) -> int:
         """Pass the database file to ``write`` in chunks, and return the number of bytes.
 
         Chunks are at most MAX_FILE_READ_BYTES, so that a slow disk does not block other threads.
@@ -802,11 +846,11 @@ class Database:
         that none runs concurrently. Raises DiskFailed or DamagedPage.
         """
         file, page_size = self._file, self.page_size
-        step = max(1, min(chunk_bytes, READ_BYTES_MAX) // page_size) * page_size
+        step = max(1, min(chunk_bytes, MAX_FILE_READ_BYTES) // page_size) * page_size
         try:
-            total = page_count_of(file.xRead(page_size, 0)) * page_size
+            total = page_count_from_header(file.xRead(page_size, 0)) * page_size
             for at in range(0, total, step):
                 write(file.xRead(min(step, total - at), at))
         except apsw.Error as error:
-            raise translate(error, self.path) from error
+            raise translate_error(error, self.path) from error
         return total

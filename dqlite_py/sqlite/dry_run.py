@@ -10,37 +10,42 @@ from typing import Final
 import apsw
 
 from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.statements import ANYBODYS, Parameters, StatementError, Statements
+from dqlite_py.sqlite.statements import (
+    DEFAULT_CONNECTION_STATE,
+    Parameters,
+    StatementError,
+    StatementRunner,
+)
 
 # The errors that any server would report. A newer server might know more functions or modules.
-_IN_VAIN: Final = re.compile(
+_CERTAIN_FAILURES: Final = re.compile(
     r"syntax error|unrecognized token|incomplete input|^no such (?:table|column):|already exists"
     r"|constraint failed|has no column named|values for \d+ columns|readonly database"
 )
 
 
-def refusal_by_new(
-    said: Iterable[tuple[str, Sequence[Parameters]]],
+def dry_run_on_empty_database(
+    statements: Iterable[tuple[str, Sequence[Parameters]]],
     is_late: Callable[[], bool],
-    state: ConnectionState = ANYBODYS,
+    state: ConnectionState = DEFAULT_CONNECTION_STATE,
     *,
-    only_reads: bool = False,
+    read_only: bool = False,
 ) -> StatementError | None:
     """Run ``statements`` on an empty in-memory database, and return the error of the first to fail.
 
     Returns None if a server might accept all of them, or if ``is_late`` returns True first.
     """
     with closing(apsw.Connection(":memory:")) as connection:
-        connection.execute(f"PRAGMA query_only = {only_reads:d}; BEGIN")
-        asked = Statements(connection, is_late=is_late, result_bytes_max=0, state=state)
+        connection.execute(f"PRAGMA query_only = {read_only:d}; BEGIN")
+        runner = StatementRunner(connection, is_late=is_late, max_result_bytes=0, state=state)
         try:
-            for sql, runs in said:
-                asked.run(sql, runs, take=lambda _columns, _rows: None)
+            for sql, runs in statements:
+                runner.run(sql, runs, consume=lambda _columns, _rows: None)
                 if is_late():
                     return None
-            asked.end()
+            runner.end()
         except StatementError as error:
-            return error if _IN_VAIN.search(error.message) else None
+            return error if _CERTAIN_FAILURES.search(error.message) else None
         except apsw.Error:  # not caused by a statement, so leave the decision to the server
             return None
     return None

@@ -13,11 +13,11 @@ from typing import Final
 
 import apsw
 
-from dqlite_py.sqlite.costs import TOKENS, tokens_of
-from dqlite_py.sqlite.parameters import deduplicated
+from dqlite_py.sqlite.costs import TOKEN_PATTERN, tokenize
+from dqlite_py.sqlite.parameters import intern_strings
 
-MATCHES_MAX: Final = 20_000  # in one row: three seconds for snippet()
-_COPIED_BYTES_MAX: Final = 1 << 34  # both functions copy their whole result for each match
+MAX_MATCHES_PER_ROW: Final = 20_000  # in one row: three seconds for snippet()
+_MAX_COPIED_BYTES: Final = 1 << 34  # both functions copy their whole result for each match
 _FUNCTIONS: Final = ("snippet", "highlight")
 _MAY_CALL: Final = re.compile(r'(?:snippet|highlight)["`\]]?[\s\ufeff]*+(?:\(|--|/\*)')
 _CHECK: Final = "fts5_check_matches"
@@ -31,7 +31,7 @@ _M: Final = re.escape(_MARK)  # the first marker is missing at the start of a co
 _ADDED: Final = re.compile(rf"(?:{_M})?CASE{_M}WHEN {_CHECK}\(.*?\){_M}THEN | END{_M}", re.DOTALL)
 
 
-def register(connection: apsw.Connection) -> None:
+def register_match_check(connection: apsw.Connection) -> None:
     """Register the FTS5 function that ``add_match_checks`` inserts into statements."""
     connection.register_fts5_function(_CHECK, _check)
 
@@ -39,7 +39,7 @@ def register(connection: apsw.Connection) -> None:
 def _check(api: apsw.FTS5ExtensionApi, /, *_values: object) -> int:
     matches = api.inst_count
     # Sizes are in tokens. Eight bytes for each is an estimate that includes the markup.
-    if matches > MATCHES_MAX or matches * api.column_size() * 8 > _COPIED_BYTES_MAX:
+    if matches > MAX_MATCHES_PER_ROW or matches * api.column_size() * 8 > _MAX_COPIED_BYTES:
         raise apsw.TooBigError(
             f"a row has {matches} matches, too many for snippet() or highlight(): "
             "search for a rarer term, or split the document"
@@ -47,7 +47,7 @@ def _check(api: apsw.FTS5ExtensionApi, /, *_values: object) -> int:
     return 1
 
 
-def with_checks(sql: str, older_tables: Container[str]) -> str:
+def add_match_checks(sql: str, fts3_fts4_tables: Container[str]) -> str:
     """Return ``sql`` with a match count check around each call of snippet() or highlight().
 
     Calls on FTS3 and FTS4 tables need no check.
@@ -55,13 +55,13 @@ def with_checks(sql: str, older_tables: Container[str]) -> str:
     lowered = sql.lower()
     if ("snippet" not in lowered and "highlight" not in lowered) or not _MAY_CALL.search(lowered):
         return sql
-    tokens = tokens_of(sql)
-    words = deduplicated(
+    tokens = tokenize(sql)
+    words = intern_strings(
         token.strip('"`[]').lower() if token[0] != "'" else "'" for token in tokens
     )
     if not _is_rewritable(words):
         return sql
-    starts = array("I", (found.start() for found in TOKENS.finditer(sql) if found[1]))
+    starts = array("I", (found.start() for found in TOKEN_PATTERN.finditer(sql) if found[1]))
     insertions: list[tuple[int, str]] = []
     # For each open parenthesis: the index of the function name token.
     open_calls: list[int | None] = []
@@ -70,7 +70,9 @@ def with_checks(sql: str, older_tables: Container[str]) -> str:
             table_end = at + (3 if words[at + 2 : at + 3] == ["."] else 1)
             is_call = at > 1 and words[at - 1] in _FUNCTIONS and words[at - 2] not in _BEFORE_TABLE
             is_call = is_call and words[table_end + 1 : table_end + 2] == [","]
-            open_calls.append(at - 1 if is_call and words[table_end] not in older_tables else None)
+            open_calls.append(
+                at - 1 if is_call and words[table_end] not in fts3_fts4_tables else None
+            )
         elif text == ")" and open_calls and (name := open_calls.pop()) is not None:
             if words[at + 1 : at + 3] == ["as", "("]:
                 continue  # the columns of a CTE
@@ -78,11 +80,11 @@ def with_checks(sql: str, older_tables: Container[str]) -> str:
             check = f"{_CHECK}({''.join(table)})"
             insertions.append((starts[name], f"{_MARK}CASE{_MARK}WHEN {check}{_MARK}THEN "))
             insertions.append((starts[at] + 1, _END))
-    pieces, end = [], 0
+    parts, end = [], 0
     for offset, text in sorted(insertions):
-        pieces += [sql[end:offset], text]
+        parts += [sql[end:offset], text]
         end = offset
-    return "".join((*pieces, sql[end:]))
+    return "".join((*parts, sql[end:]))
 
 
 def _is_rewritable(words: list[str]) -> bool:
@@ -91,6 +93,6 @@ def _is_rewritable(words: list[str]) -> bool:
     return bool(first) and (first[0] in _REWRITABLE or first[:2] == ["create", "table"])
 
 
-def without_checks(text: str) -> str:
+def remove_match_checks(text: str) -> str:
     """Remove the inserted match checks from a column name or a part of a statement."""
     return _ADDED.sub("", text) if _MARK in text else text

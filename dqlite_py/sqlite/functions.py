@@ -21,27 +21,27 @@ from weakref import WeakKeyDictionary
 
 import apsw
 
-from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 
-TEXT_BYTES_MAX: Final = 1 << 20  # a search cannot be interrupted, but it releases the GIL
+MAX_REGEXP_TEXT_BYTES: Final = 1 << 20  # a search cannot be interrupted, but it releases the GIL
 _PATTERN_MEMORY_BYTES: Final = 1 << 20
-_PATTERNS_MAX: Final = 16  # compiled patterns
-_PATTERN_BYTES_MAX: Final = 64 << 10
-_SEARCH_STEPS_MAX: Final = 1 << 30  # RE2 may run each of its instructions for each byte
+_MAX_CACHED_PATTERNS: Final = 16  # compiled patterns
+_MAX_PATTERN_BYTES: Final = 64 << 10
+_MAX_SEARCH_STEPS: Final = 1 << 30  # RE2 may run each of its instructions for each byte
 _UNCOUNTED_BYTES: Final = 4096  # an aggregate's value up to this size is not counted as held memory
 _WIDEST_CHARACTER_BYTES: Final = 4
 _MICROSECOND: Final = timedelta(microseconds=1)
 _FIXED_ZONE: Final = re.compile(r"(.*)([+-])(\d\d):?(\d\d)?")
 
 
-class Caller(Protocol):
+class FunctionContext(Protocol):
     """The context in which a SQL function implemented in Python is called."""
 
     @property
-    def refuses_large(self) -> bool:
+    def is_inline(self) -> bool:
         """Whether the statement runs on the event loop, where slow calls must be refused."""
 
-    def stops(self) -> bool:
+    def should_stop(self) -> bool:
         """Return whether the statement was cancelled or has exceeded a limit."""
 
 
@@ -61,20 +61,22 @@ def _zone(name: str) -> tuple[Any, timedelta]:
         return ZoneInfo(fixed[1] or "UTC"), -offset if fixed[2] == "-" else offset
 
 
-def _moment(text: Any, wanted: str | None = None, stored: str | None = None) -> datetime | None:
+def _parse_datetime(
+    text: Any, target_zone: str | None = None, source_zone: str | None = None
+) -> datetime | None:
     """Parse a timestamp in ``source_zone`` and convert it to ``target_zone``; None if invalid."""
     try:
-        found = datetime.fromisoformat(text).replace(tzinfo=None)
+        parsed = datetime.fromisoformat(text).replace(tzinfo=None)
     except (TypeError, ValueError):
         return None
-    if stored and wanted and wanted != stored:
-        zone, offset = _zone(wanted)
-        local = found.replace(tzinfo=_zone(stored)[0]).astimezone(zone)
+    if source_zone and target_zone and target_zone != source_zone:
+        zone, offset = _zone(target_zone)
+        local = parsed.replace(tzinfo=_zone(source_zone)[0]).astimezone(zone)
         return local.replace(tzinfo=None) + offset
-    return found
+    return parsed
 
 
-def _clock(text: Any) -> time | None:
+def _parse_time(text: Any) -> time | None:
     try:
         return time.fromisoformat(text).replace(tzinfo=None)
     except (TypeError, ValueError):
@@ -95,7 +97,7 @@ _PARTS: Final[dict[str, Callable[[Any], int]]] = {
     "second": lambda at: at.second,
     "microsecond": lambda at: at.microsecond,
 }
-_BEGINS: Final[dict[str, Callable[[datetime], datetime]]] = {
+_TRUNCATIONS: Final[dict[str, Callable[[datetime], datetime]]] = {
     "year": lambda at: datetime(at.year, 1, 1),
     "quarter": lambda at: datetime(at.year, at.month - (at.month - 1) % 3, 1),
     "month": lambda at: datetime(at.year, at.month, 1),
@@ -107,85 +109,85 @@ _BEGINS: Final[dict[str, Callable[[datetime], datetime]]] = {
 }
 
 
-def _of(kinds: dict[str, Callable[[Any], Any]], kind: str, at: Any) -> Any:
+def _apply_lookup(kinds: dict[str, Callable[[Any], Any]], kind: str, at: Any) -> Any:
     if kind not in kinds:
         raise ValueError(f"{kind!r} is none of {', '.join(kinds)}")
     return None if at is None else kinds[kind](at)
 
 
-def _extract(part: str, text: Any, wanted: Any = None, stored: Any = None) -> int | None:
-    found: int | None = _of(_PARTS, part, _moment(text, wanted, stored))
-    return found
+def _extract(part: str, text: Any, target_zone: Any = None, source_zone: Any = None) -> int | None:
+    value: int | None = _apply_lookup(_PARTS, part, _parse_datetime(text, target_zone, source_zone))
+    return value
 
 
 def _extract_time(part: str, text: Any) -> int | None:
-    found: int | None = _of(_PARTS, part, _clock(text) or _moment(text))
-    return found
+    value: int | None = _apply_lookup(_PARTS, part, _parse_time(text) or _parse_datetime(text))
+    return value
 
 
-def _truncate(part: str, text: Any, wanted: Any, stored: Any) -> str | None:
-    begin = _of(_BEGINS, part, _moment(text, wanted, stored))
+def _truncate(part: str, text: Any, target_zone: Any, source_zone: Any) -> str | None:
+    begin = _apply_lookup(_TRUNCATIONS, part, _parse_datetime(text, target_zone, source_zone))
     return None if begin is None else str(begin)
 
 
-def _truncate_date(part: str, text: Any, wanted: Any, stored: Any) -> str | None:
-    begin = _of(_BEGINS, part, _moment(text, wanted, stored))
+def _truncate_date(part: str, text: Any, target_zone: Any, source_zone: Any) -> str | None:
+    begin = _apply_lookup(_TRUNCATIONS, part, _parse_datetime(text, target_zone, source_zone))
     return None if begin is None else str(begin.date())
 
 
-def _truncate_time(part: str, text: Any, wanted: Any, stored: Any) -> str | None:
-    at, clock = _moment(text, wanted, stored), _clock(text)
+def _truncate_time(part: str, text: Any, target_zone: Any, source_zone: Any) -> str | None:
+    at, clock = _parse_datetime(text, target_zone, source_zone), _parse_time(text)
     if at is None and clock is not None:
         at = datetime.combine(date.min, clock)
-    begin = _of(_BEGINS, part, at)
+    begin = _apply_lookup(_TRUNCATIONS, part, at)
     return None if begin is None else str(begin.time())
 
 
-def _date_of(text: Any, wanted: Any, stored: Any) -> str | None:
-    at = _moment(text, wanted, stored)
+def _date_of(text: Any, target_zone: Any, source_zone: Any) -> str | None:
+    at = _parse_datetime(text, target_zone, source_zone)
     return None if at is None else str(at.date())
 
 
-def _time_of(text: Any, wanted: Any, stored: Any) -> str | None:
-    at = _moment(text, wanted, stored)
+def _time_of(text: Any, target_zone: Any, source_zone: Any) -> str | None:
+    at = _parse_datetime(text, target_zone, source_zone)
     return None if at is None else str(at.time())
 
 
-def _between(later: Any, earlier: Any) -> int | None:
+def _datetime_diff(later: Any, earlier: Any) -> int | None:
     """Return the difference of two timestamps in microseconds."""
-    last, first = _moment(later), _moment(earlier)
+    last, first = _parse_datetime(later), _parse_datetime(earlier)
     return None if last is None or first is None else (last - first) // _MICROSECOND
 
 
-def _between_times(later: Any, earlier: Any) -> int | None:
-    last, first = _clock(later), _clock(earlier)
+def _time_diff(later: Any, earlier: Any) -> int | None:
+    last, first = _parse_time(later), _parse_time(earlier)
     if last is None or first is None:
         return None
     return (datetime.combine(date.min, last) - datetime.combine(date.min, first)) // _MICROSECOND
 
 
-def _term(value: Any) -> Any:
+def _parse_operand(value: Any) -> Any:
     """Parse an operand: an integer is a duration in microseconds, a text is a timestamp."""
     if isinstance(value, int):
         return timedelta(microseconds=value)
-    at = _moment(value)
+    at = _parse_datetime(value)
     return at.date() if at is not None and len(value) == len("2000-01-01") else at
 
 
-def _reckon(sign: str, one: Any, other: Any) -> Any:
+def _datetime_arithmetic(sign: str, left: Any, right: Any) -> Any:
     """Apply the operator ``sign`` to timestamps (texts) and durations (microseconds)."""
-    if one is None or other is None:
+    if left is None or right is None:
         return None
     sign = sign.strip()
     if sign in ("*", "/"):
-        if not (isinstance(one, int | float) and isinstance(other, int | float)):
+        if not (isinstance(left, int | float) and isinstance(right, int | float)):
             raise ValueError("only numbers are multiplied")  # Python would repeat a text
-        return one * other if sign == "*" else one / other
-    first, second = _term(one), _term(other)
+        return left * right if sign == "*" else left / right
+    first, second = _parse_operand(left), _parse_operand(right)
     if first is None or second is None:
         return None
-    found = first + second if sign == "+" else first - second
-    return found // _MICROSECOND if isinstance(found, timedelta) else str(found)
+    result = first + second if sign == "+" else first - second
+    return result // _MICROSECOND if isinstance(result, timedelta) else str(result)
 
 
 # --- texts ----------------------------------------------------------------------------------------
@@ -201,8 +203,8 @@ def _digest(name: str) -> Callable[[Any], str]:
     return digest
 
 
-@lru_cache(_PATTERNS_MAX)
-def _compiled(pattern: bytes) -> Any:
+@lru_cache(_MAX_CACHED_PATTERNS)
+def _compile_pattern(pattern: bytes) -> Any:
     """Compile a pattern with RE2. Python's ``re`` can take unbounded time or memory."""
     try:
         import re2
@@ -210,8 +212,8 @@ def _compiled(pattern: bytes) -> Any:
         raise ValueError(
             "the server needs the package google-re2 for it: pip install google-re2"
         ) from None
-    if len(pattern) > _PATTERN_BYTES_MAX:
-        raise ValueError(f"a pattern can have {_PATTERN_BYTES_MAX} bytes")
+    if len(pattern) > _MAX_PATTERN_BYTES:
+        raise ValueError(f"a pattern can have {_MAX_PATTERN_BYTES} bytes")
     re2.purge()  # clear re2's own cache
     options = re2.Options()
     options.max_mem, options.log_errors = _PATTERN_MEMORY_BYTES, False
@@ -221,32 +223,36 @@ def _compiled(pattern: bytes) -> Any:
         raise ValueError(f"{error.args[0].decode(errors='replace')}, by the rules of RE2") from None
 
 
-def _search(caller: Caller) -> Callable[[Any, Any], bool]:
+def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
     """Return the ``regexp`` function, which stops when its statement is cancelled."""
 
     def search(pattern: Any, text: Any) -> bool:
-        if caller.refuses_large:  # this would block the event loop
+        if caller.is_inline:  # this would block the event loop
             raise apsw.SQLError("not on this connection")
-        if caller.stops():
+        if caller.should_stop():
             raise apsw.InterruptError("interrupted")
         data = text if isinstance(text, bytes) else str(text).encode()
-        if len(data) > TEXT_BYTES_MAX:
-            raise ValueError(f"a text of {len(data)} bytes is too long, {TEXT_BYTES_MAX} may be")
-        compiled = _compiled(_text(pattern).encode())
-        if compiled.programsize * len(data) > _SEARCH_STEPS_MAX:
+        if len(data) > MAX_REGEXP_TEXT_BYTES:
+            raise ValueError(
+                f"a text of {len(data)} bytes is too long, {MAX_REGEXP_TEXT_BYTES} may be"
+            )
+        compiled = _compile_pattern(_text(pattern).encode())
+        if compiled.programsize * len(data) > _MAX_SEARCH_STEPS:
             raise ValueError(f"the pattern is too complex for a text of {len(data)} bytes")
         return compiled.search(data) is not None
 
     return search
 
 
-def _texts(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
+def _text_functions(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
     """Return the text functions, whose results respect the connection's length limit."""
 
     def checked(chars: int, *parts: str) -> int:
         width = 1 if all(map(str.isascii, parts)) else _WIDEST_CHARACTER_BYTES
         is_too_long = chars > connection.limit(apsw.SQLITE_LIMIT_LENGTH)
-        if is_too_long or chars * width > SUPERVISOR.row_bytes_max:  # Python's copy counts too
+        if (
+            is_too_long or chars * width > STATEMENT_SUPERVISOR.max_row_bytes
+        ):  # Python's copy counts too
             raise apsw.TooBigError("string or blob too big")
         return max(0, chars)
 
@@ -274,11 +280,11 @@ def _texts(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
 
 
 # --- aggregates -----------------------------------------------------------------------------------
-class _Spread:
+class _Variance:
     """An aggregate for the variance, computed incrementally (Welford, Technometrics 4, 1962)."""
 
-    def __init__(self, result: Callable[[float], float], less: int) -> None:
-        self._result, self._less = result, less
+    def __init__(self, result: Callable[[float], float], ddof: int) -> None:
+        self._result, self._ddof = result, ddof
         self._count, self._mean, self._squares = 0, 0.0, 0.0
 
     def step(self, value: Any) -> None:
@@ -289,63 +295,63 @@ class _Spread:
             self._squares += distance * (value - self._mean)
 
     def final(self) -> float | None:
-        count = self._count - self._less
+        count = self._count - self._ddof
         return self._result(self._squares / count) if count > 0 else None
 
 
-class _Folded:
+class _Fold:
     """An aggregate that combines all non-NULL values with a binary function."""
 
     def __init__(self, fold: Callable[[Any, Any], Any]) -> None:
         self._fold = fold
-        self._found: Any = None
+        self._accumulator: Any = None
 
     def step(self, value: Any) -> None:
         if value is None:
             return
-        if self._found is not None:
-            self._found = self._fold(self._found, value)
+        if self._accumulator is not None:
+            self._accumulator = self._fold(self._accumulator, value)
             return
         if (size_bytes := getsizeof(value)) > _UNCOUNTED_BYTES:
-            if size_bytes + sum(_held_bytes.copy().values()) > SUPERVISOR.row_bytes_max:
+            if size_bytes + sum(_held_bytes.copy().values()) > STATEMENT_SUPERVISOR.max_row_bytes:
                 raise apsw.NoMemError("out of memory")
             _held_bytes[self] = size_bytes
-        self._found = value
+        self._accumulator = value
 
     def final(self) -> Any:
         _held_bytes.pop(self, None)
-        return self._found
+        return self._accumulator
 
 
 # The large values that aggregates hold outside of SQLite's heap, in all connections.
-_held_bytes: Final[WeakKeyDictionary[_Folded, int]] = WeakKeyDictionary()
+_held_bytes: Final[WeakKeyDictionary[_Fold, int]] = WeakKeyDictionary()
 
 
 _AGGREGATES: Final[dict[str, Callable[[], Any]]] = {
-    "stddev_pop": lambda: _Spread(sqrt, 0),
-    "stddev_samp": lambda: _Spread(sqrt, 1),
-    "var_pop": lambda: _Spread(float, 0),
-    "var_samp": lambda: _Spread(float, 1),
-    "any_value": lambda: _Folded(lambda first, _: first),
-    "bit_and": lambda: _Folded(and_),
-    "bit_or": lambda: _Folded(or_),
-    "bit_xor": lambda: _Folded(xor),
+    "stddev_pop": lambda: _Variance(sqrt, 0),
+    "stddev_samp": lambda: _Variance(sqrt, 1),
+    "var_pop": lambda: _Variance(float, 0),
+    "var_samp": lambda: _Variance(float, 1),
+    "any_value": lambda: _Fold(lambda first, _: first),
+    "bit_and": lambda: _Fold(and_),
+    "bit_or": lambda: _Fold(or_),
+    "bit_xor": lambda: _Fold(xor),
 }
 
 
 # --- registration ---------------------------------------------------------------------------------
 # The argument count and implementation of functions that return NULL if any argument is NULL.
 _STRICT: Final[dict[str, tuple[int, Callable[..., Any]]]] = {
-    "django_timestamp_diff": (2, _between),
-    "django_time_diff": (2, _between_times),
-    "django_format_dtdelta": (3, _reckon),
+    "django_timestamp_diff": (2, _datetime_diff),
+    "django_time_diff": (2, _time_diff),
+    "django_format_dtdelta": (3, _datetime_arithmetic),
     "bitxor": (2, xor),
     "cot": (1, lambda x: 1 / tan(x)),
     **{
         name: (1, _digest(name)) for name in ("md5", "sha1", "sha224", "sha256", "sha384", "sha512")
     },
 }
-_MOMENTS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {  # the zone may be NULL
+_DATETIME_FUNCTIONS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {  # the zone may be NULL
     "django_date_extract": (2, _extract),
     "django_datetime_extract": (4, _extract),
     "django_time_extract": (2, _extract_time),
@@ -363,16 +369,28 @@ def _uuid() -> str:
     return UUID(bytes=apsw.randomness(16), version=4).hex
 
 
-_CHANCE: Final[dict[str, Callable[[], Any]]] = {
+_RANDOM_FUNCTIONS: Final[dict[str, Callable[[], Any]]] = {
     "rand": lambda: int.from_bytes(apsw.randomness(7)) / (1 << 56),
     "uuidv4": _uuid,
 }
-NAMES: Final = frozenset(
-    (*_STRICT, *_MOMENTS, *_CHANCE, *_AGGREGATES, "regexp", "lpad", "rpad", "repeat", "reverse")
+FUNCTION_NAMES: Final = frozenset(
+    (
+        *_STRICT,
+        *_DATETIME_FUNCTIONS,
+        *_RANDOM_FUNCTIONS,
+        *_AGGREGATES,
+        "regexp",
+        "lpad",
+        "rpad",
+        "repeat",
+        "reverse",
+    )
 )
 
 
-def _told(name: str, function: Callable[..., Any], *, strict: bool) -> Callable[..., Any]:
+def _with_sql_errors(
+    name: str, function: Callable[..., Any], *, strict: bool
+) -> Callable[..., Any]:
     """Wrap ``function`` so that any exception fails only the statement, not the replica."""
 
     @wraps(function)
@@ -390,33 +408,33 @@ def _told(name: str, function: Callable[..., Any], *, strict: bool) -> Callable[
     return called
 
 
-_READY: Final = {
-    name: (count, _told(name, function, strict=strict))
-    for functions, strict in ((_STRICT, True), (_MOMENTS, False))
+_WRAPPED: Final = {
+    name: (count, _with_sql_errors(name, function, strict=strict))
+    for functions, strict in ((_STRICT, True), (_DATETIME_FUNCTIONS, False))
     for name, (count, function) in functions.items()
 }
 
 
-def register(connection: apsw.Connection, caller: Caller) -> None:
+def register_functions(connection: apsw.Connection, caller: FunctionContext) -> None:
     """Register all functions and aggregates of this module on ``connection``."""
-    for name, (count, function) in _READY.items():
+    for name, (count, function) in _WRAPPED.items():
         connection.create_scalar_function(name, function, count, deterministic=True)
-    own = _texts(connection)
+    own = _text_functions(connection)
     for name, count in (("lpad", 3), ("rpad", 3), ("repeat", 2), ("reverse", 1)):
-        function = _told(name, own[name], strict=True)
+        function = _with_sql_errors(name, own[name], strict=True)
         connection.create_scalar_function(name, function, count, deterministic=True)
-    search = _told("regexp", _search(caller), strict=True)
+    search = _with_sql_errors("regexp", _regexp_function(caller), strict=True)
     connection.create_scalar_function("regexp", search, 2, deterministic=True)
-    for name, chance in _CHANCE.items():
-        connection.create_scalar_function(name, _told(name, chance, strict=False), 0)
+    for name, chance in _RANDOM_FUNCTIONS.items():
+        connection.create_scalar_function(name, _with_sql_errors(name, chance, strict=False), 0)
     for name, begin in _AGGREGATES.items():
-        connection.create_aggregate_function(name, _steps(name, begin), 1)
+        connection.create_aggregate_function(name, _aggregate_factory(name, begin), 1)
 
 
-def _steps(name: str, begin: Callable[[], Any]) -> Callable[[], Any]:
-    def begun() -> tuple[Any, Callable[..., Any], Callable[..., Any]]:
-        one = begin()
-        step = _told(name, lambda _, value: one.step(value), strict=False)
-        return None, step, _told(name, lambda _: one.final(), strict=False)
+def _aggregate_factory(name: str, factory: Callable[[], Any]) -> Callable[[], Any]:
+    def create() -> tuple[Any, Callable[..., Any], Callable[..., Any]]:
+        aggregate = factory()
+        step = _with_sql_errors(name, lambda _, value: aggregate.step(value), strict=False)
+        return None, step, _with_sql_errors(name, lambda _: aggregate.final(), strict=False)
 
-    return begun
+    return create

@@ -8,16 +8,16 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.sqlite.costs import SchemaCosts, schema_objects
-from dqlite_py.sqlite.guard import Guard
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqlite.guard import Authorizer
+from dqlite_py.sqltext import quote_identifier
 
-STRUCTURAL: Final = "*** in database"  # starts SQLite's report of damaged pages
+STRUCTURAL_PROBLEM_PREFIX: Final = "*** in database"  # starts SQLite's report of damaged pages
 
 
 def table_problems(connection: Any, table: str) -> list[str] | None:
     """Return the integrity problems of a table and its indexes, or None if it is uncheckable."""
     try:
-        return _problems(connection, f"PRAGMA integrity_check({quoted(table)})")
+        return _problems(connection, f"PRAGMA integrity_check({quote_identifier(table)})")
     except (apsw.SQLError, apsw.TooBigError):
         return None
     except apsw.CorruptError as error:
@@ -28,8 +28,8 @@ def table_problems(connection: Any, table: str) -> list[str] | None:
 
 def database_problems(connection: Any) -> list[str]:
     """Return the integrity problems of a database, skipping tables that SQLite cannot check."""
-    if SchemaCosts(schema_objects(connection)).replaced:  # the check computes every index
-        Guard.of(connection).see_schema(connection)
+    if SchemaCosts(schema_objects(connection)).replaced_functions:  # the check computes every index
+        Authorizer.for_connection(connection).refresh_schema(connection)
     try:
         return _problems(connection, "PRAGMA integrity_check")
     except (apsw.SQLError, apsw.CorruptError) as error:
@@ -47,8 +47,8 @@ def is_structure_sound(connection: Any) -> bool:
         for (table,) in connection.execute(query).fetchall():
             # The table needs a function that the server lacks.
             with suppress(apsw.SQLError, apsw.TooBigError):
-                problems = _problems(connection, f"PRAGMA quick_check({quoted(table)})")
-                if any(problem.startswith(STRUCTURAL) for problem in problems):
+                problems = _problems(connection, f"PRAGMA quick_check({quote_identifier(table)})")
+                if any(problem.startswith(STRUCTURAL_PROBLEM_PREFIX) for problem in problems):
                     return False
     except (apsw.CorruptError, apsw.NotADBError):
         return False

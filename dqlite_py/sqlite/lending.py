@@ -14,27 +14,29 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.sqlite import functions
-from dqlite_py.sqlite.guard import Guard
+from dqlite_py.sqlite.guard import Authorizer
 
-VALUES: Final = (int, float, str, bytes, type(None))
-Lend = Callable[[apsw.Connection, bool], None]  # installs if the flag is true, otherwise removes
+SQL_VALUE_TYPES: Final = (int, float, str, bytes, type(None))
+FunctionInstaller = Callable[
+    [apsw.Connection, bool], None
+]  # installs if the flag is true, otherwise removes
 
 
-def _require_value(found: object) -> None:
+def _require_value(value: object) -> None:
     """Raise TypeError or BufferError if SQLite cannot store ``value``. Any buffer is a blob."""
-    if isinstance(found, VALUES):
+    if isinstance(value, SQL_VALUE_TYPES):
         return
     try:
-        with memoryview(found) as view:  # type: ignore[arg-type]
-            is_whole = view.c_contiguous
+        with memoryview(value) as view:  # type: ignore[arg-type]
+            is_contiguous = view.c_contiguous
     except TypeError:
-        kind = type(found).__name__
+        kind = type(value).__name__
         raise TypeError(f"a function in SQL can not return {kind!r}") from None
-    if not is_whole:
+    if not is_contiguous:
         raise BufferError("a function in SQL can not return a buffer with gaps")
 
 
-class Lending:
+class AppFunctions:
     """The Python functions, aggregates and collations of one application connection.
 
     ``error`` is the exception that one of them raised during the last query.
@@ -43,78 +45,82 @@ class Lending:
     def __init__(self) -> None:
         self.names: set[str] = set()  # in lower case
         self.error: Exception | None = None
-        self._lends: dict[tuple[str, str, int], Lend] = {}
+        self._installers: dict[tuple[str, str, int], FunctionInstaller] = {}
 
-    def function(self, name: str, count: int, function: Any, *, deterministic: bool) -> None:
+    def set_function(self, name: str, count: int, function: Any, *, deterministic: bool) -> None:
         """Define a scalar function of ``count`` arguments (-1 for any number). None removes it."""
 
-        def lend(connection: apsw.Connection, there: bool) -> None:
-            made = self._guarded(function, answers=True) if there else None
+        def install(connection: apsw.Connection, is_installed: bool) -> None:
+            made = self._capturing_errors(function, returns_value=True) if is_installed else None
             connection.create_scalar_function(name, made, count, deterministic=deterministic)
 
-        self._keep(("function", name.lower(), count), None if function is None else lend)
+        self._store(("function", name.lower(), count), None if function is None else install)
 
-    def aggregate(self, name: str, count: int, kind: Any) -> None:
+    def set_aggregate(self, name: str, count: int, kind: Any) -> None:
         """Define an aggregate from a class with ``step`` and ``finalize``. None removes it."""
 
-        def begun() -> Any:
-            return self._steps(self._guarded(kind)())
+        def create() -> Any:
+            return self._aggregate_callbacks(self._capturing_errors(kind)())
 
-        def lend(connection: apsw.Connection, there: bool) -> None:
-            connection.create_aggregate_function(name, begun if there else None, count)
+        def install(connection: apsw.Connection, is_installed: bool) -> None:
+            connection.create_aggregate_function(name, create if is_installed else None, count)
 
-        self._keep(("aggregate", name.lower(), count), None if kind is None else lend)
+        self._store(("aggregate", name.lower(), count), None if kind is None else install)
 
-    def window(self, name: str, count: int, kind: Any) -> None:
+    def set_window_function(self, name: str, count: int, kind: Any) -> None:
         """Define a window function from an aggregate class with ``value`` and ``inverse``.
 
         None removes it.
         """
 
-        def begun() -> Any:
-            one = self._guarded(kind)()
+        def create() -> Any:
+            instance = self._capturing_errors(kind)()
             return (
-                *self._steps(one),
-                self._guarded(lambda _: one.value(), answers=True),
-                self._guarded(lambda _, *row: one.inverse(*row)),
+                *self._aggregate_callbacks(instance),
+                self._capturing_errors(lambda _: instance.value(), returns_value=True),
+                self._capturing_errors(lambda _, *row: instance.inverse(*row)),
             )
 
-        def lend(connection: apsw.Connection, there: bool) -> None:
-            connection.create_window_function(name, begun if there else None, count)
+        def install(connection: apsw.Connection, is_installed: bool) -> None:
+            connection.create_window_function(name, create if is_installed else None, count)
 
-        self._keep(("aggregate", name.lower(), count), None if kind is None else lend)
+        self._store(("aggregate", name.lower(), count), None if kind is None else install)
 
-    def _steps(self, one: Any) -> tuple[Any, ...]:
+    def _aggregate_callbacks(self, instance: Any) -> tuple[Any, ...]:
         return (
             None,
-            self._guarded(lambda _, *row: one.step(*row)),
-            self._guarded(lambda _: one.finalize(), answers=True),
+            self._capturing_errors(lambda _, *row: instance.step(*row)),
+            self._capturing_errors(lambda _: instance.finalize(), returns_value=True),
         )
 
-    def collation(self, name: str, order: Any) -> None:
+    def set_collation(self, name: str, order: Any) -> None:
         """Define a collation from a function that compares two texts. None removes it."""
 
-        def lend(connection: apsw.Connection, there: bool) -> None:
-            connection.create_collation(name, self._guarded(order) if there else None)
+        def install(connection: apsw.Connection, is_installed: bool) -> None:
+            connection.create_collation(
+                name, self._capturing_errors(order) if is_installed else None
+            )
 
-        self._keep(("collation", name.lower(), 0), None if order is None else lend)
+        self._store(("collation", name.lower(), 0), None if order is None else install)
 
-    def _keep(self, key: tuple[str, str, int], lend: Lend | None) -> None:
-        if lend is None:
-            self._lends.pop(key, None)
+    def _store(self, key: tuple[str, str, int], install: FunctionInstaller | None) -> None:
+        if install is None:
+            self._installers.pop(key, None)
         else:
-            self._lends[key] = lend
-        self.names = {name for _, name, _ in self._lends}
+            self._installers[key] = install
+        self.names = {name for _, name, _ in self._installers}
 
-    def _guarded(self, function: Any, *, answers: bool = False) -> Callable[..., Any]:
+    def _capturing_errors(
+        self, function: Any, *, returns_value: bool = False
+    ) -> Callable[..., Any]:
         """Wrap an application function so that its exception is saved and fails only the query."""
 
         def called(*values: Any) -> Any:
             try:
-                found = function(*values)
-                if answers:
-                    _require_value(found)
-                return found
+                result = function(*values)
+                if returns_value:
+                    _require_value(result)
+                return result
             except Exception as error:
                 self.error = error
                 raise ValueError("a function of the program has failed") from error
@@ -122,18 +128,18 @@ class Lending:
         return called
 
     @contextmanager
-    def lent(self, connection: object) -> Iterator[None]:
+    def installed_on(self, connection: object) -> Iterator[None]:
         """Install all definitions on a read connection for the duration of the ``with`` block."""
         assert isinstance(connection, apsw.Connection)
         self.error = None
-        lends = list(self._lends.values())
+        installers = list(self._installers.values())
         try:
-            for lend in lends:
-                lend(connection, True)
+            for install in installers:
+                install(connection, True)
             yield
         finally:
-            for lend in lends:
-                lend(connection, False)
+            for install in installers:
+                install(connection, False)
             # They replaced some of the server's functions.
-            if not functions.NAMES.isdisjoint(self.names):
-                functions.register(connection, Guard.of(connection))
+            if not functions.FUNCTION_NAMES.isdisjoint(self.names):
+                functions.register_functions(connection, Authorizer.for_connection(connection))

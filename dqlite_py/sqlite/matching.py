@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
-from dqlite_py.sqlite.offered import Offered
+from dqlite_py.sqlite.offered import VirtualTableSource
 
 # After these tokens, no operator binds to only a part of the following expression.
 _BEFORE: Final = frozenset(("where", "on", "and", "or", "not", "between", "(", ",", "=", "<"))
@@ -19,8 +19,8 @@ _BEFORE_TABLE: Final = frozenset(("from", "join", ","))
 _AFTER_TERMS: Final = frozenset(("group", "having", "order", "limit", "window"))
 _QUOTES: Final = ("'", '"', "`", "[")
 # No time limit applies to this rewrite, so its input is limited.
-TEXT_CHARS_MAX: Final = 64 << 10
-_ARGUMENT_WORDS_MAX: Final = 100
+MAX_REWRITTEN_CHARS: Final = 64 << 10
+_MAX_ARGUMENT_TOKENS: Final = 100
 
 
 class _Table(NamedTuple):
@@ -41,21 +41,21 @@ class _Select:
             self.names[""] = self.tables[0]
 
 
-def with_indexes(sql: str, tables: Mapping[str, Offered]) -> str:
+def rewrite_indexed_expressions(sql: str, tables: Mapping[str, VirtualTableSource]) -> str:
     """Replace indexed expressions in ``sql`` with hidden columns, keeping the text's length."""
     indexed = {
         name: _Table(table.columns, [_words(one) for one in table.indexes.values()])
         for name, table in tables.items()
         if table.indexes
     }
-    if not indexed or len(sql) > TEXT_CHARS_MAX:
+    if not indexed or len(sql) > MAX_REWRITTEN_CHARS:
         return sql
-    found = list(sqltext.tokens(sql))
+    tokens = list(sqltext.tokens(sql))
     words = _words(sql)
     # A cast value would be compared differently with a column than with an expression.
-    if "cast" in words or _defines_one(words, indexed):
+    if "cast" in words or _is_shadowed_by_cte(words, indexed):
         return sql
-    pieces, end, at = [], 0, 0
+    parts, end, at = [], 0, 0
     selects = [_Select()]  # the current SELECT last, after the enclosing ones
     while at < len(words):
         word, before = words[at], words[at - 1] if at else ""
@@ -74,11 +74,11 @@ def with_indexes(sql: str, tables: Mapping[str, Offered]) -> str:
             selects[-1].names |= dict.fromkeys((word, _alias(words, at)), indexed[word])
         elif before in _BEFORE and (match := _match(words, at, selects[-1].names)):
             column, last = match
-            start, stop = found[at].start(), found[last].end()
-            pieces += [sql[end:start], column.ljust(stop - start)]
+            start, stop = tokens[at].start(), tokens[last].end()
+            parts += [sql[end:start], column.ljust(stop - start)]
             at, end = last, stop
         at += 1
-    return "".join(pieces) + sql[end:]
+    return "".join(parts) + sql[end:]
 
 
 def _words(sql: str) -> list[str]:
@@ -87,21 +87,21 @@ def _words(sql: str) -> list[str]:
     return [word if word.startswith(_QUOTES) else word.lower() for word in words]
 
 
-def _defines_one(words: Sequence[str], indexed: Mapping[str, _Table]) -> bool:
+def _is_shadowed_by_cte(words: Sequence[str], indexed: Mapping[str, _Table]) -> bool:
     """Return whether a WITH clause redefines the name of an indexed table."""
     for at, word in enumerate(words):
         if word in indexed:
-            behind = _behind_arguments(words, at + 1)
+            behind = _skip_arguments(words, at + 1)
             kind = list(words[behind : behind + 2])
             if kind in (["as", "("], ["as", "materialized"], ["as", "not"]):
                 return True
     return False
 
 
-def _behind_arguments(words: Sequence[str], at: int) -> int:
+def _skip_arguments(words: Sequence[str], at: int) -> int:
     """Return the position after the parentheses that open at ``at``, or ``at`` if none do."""
     depth = 0
-    for place in range(at, min(at + _ARGUMENT_WORDS_MAX, len(words))):
+    for place in range(at, min(at + _MAX_ARGUMENT_TOKENS, len(words))):
         depth += {"(": 1, ")": -1}.get(words[place], 0)
         if depth <= 0:
             return place + 1 if place > at else at
@@ -110,7 +110,7 @@ def _behind_arguments(words: Sequence[str], at: int) -> int:
 
 def _alias(words: Sequence[str], at: int) -> str:
     """Return the possible alias of the table at ``at``. Returning a keyword is harmless."""
-    behind = _behind_arguments(words, at + 1)
+    behind = _skip_arguments(words, at + 1)
     behind += words[behind : behind + 1] == ["as"]
     return words[behind] if behind < len(words) else words[at]
 
@@ -119,19 +119,19 @@ def _match(words: Sequence[str], at: int, names: Mapping[str, _Table]) -> tuple[
     """Return the hidden column for the expression at ``at``, and the position of its last token."""
     for table in {id(table): table for table in names.values()}.values():
         for number, expression in enumerate(table.expressions):
-            last, callers = at, set()
+            last, qualifiers = at, set()
             for expected in expression:
-                caller = ""
+                qualifier = ""
                 if expected in table.columns and words[last + 1 : last + 2] == ["."]:
-                    caller, last = f"{words[last]}.", last + 2
+                    qualifier, last = f"{words[last]}.", last + 2
                 if words[last : last + 1] != [expected]:
                     break
                 if expected in table.columns:
-                    callers.add(caller)
+                    qualifiers.add(qualifier)
                 last += 1
             else:
-                (caller, *others) = callers
-                known = not others and names.get(caller[:-1]) is table
+                (qualifier, *others) = qualifiers
+                known = not others and names.get(qualifier[:-1]) is table
                 if known and words[last : last + 1] != ["collate"]:
-                    return f"{caller}[{number}]", last - 1
+                    return f"{qualifier}[{number}]", last - 1
     return None

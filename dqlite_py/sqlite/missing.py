@@ -7,4 +7,4 @@ from typing import Final
 import apsw
 
 # SQLITE_ERROR. For a valid statement of the server, it means that a table or column is missing.
-MissingFromSchema: Final = apsw.SQLError
+MissingTableError: Final = apsw.SQLError

@@ -15,14 +15,14 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from dqlite_py.sqlite.costs import tokens_of
+from dqlite_py.sqlite.costs import tokenize
 
-STATEMENT_DEPTH_MAX: Final = 6000
-SCHEMA_DEPTH_MAX: Final = 9000
+MAX_STATEMENT_DEPTH: Final = 6000
+MAX_SCHEMA_DEPTH: Final = 9000
 # Triggers and foreign key actions are compiled recursively too, with 1,700 bytes for each level.
 # The authorizer is called at least once for each level, and once for each column of an UPDATE.
-WRITES_MAX: Final = 2100
-_EXPRESSION_DEPTH_MAX: Final = 1000  # SQLite's own limit
+MAX_NESTED_WRITES: Final = 2100
+_MAX_EXPRESSION_DEPTH: Final = 1000  # SQLite's own limit
 _COMPOUNDS: Final = frozenset(("union", "except", "intersect"))
 _SEPARATORS: Final = _COMPOUNDS | {",", ";"}
 # SQLite recurses through the terms of a compound SELECT with about 930 bytes for each. It does the
@@ -38,21 +38,21 @@ _DEFINES: Final = ("as", "materialized")  # before the body of a CTE or a genera
 
 def is_too_deep(sql: str) -> bool:
     """Return whether the subqueries of one statement can nest beyond ``MAX_STATEMENT_DEPTH``."""
-    if len(sql) <= STATEMENT_DEPTH_MAX:
+    if len(sql) <= MAX_STATEMENT_DEPTH:
         return False
     lowered = sql.lower()
     levels = lowered.count("select") + lowered.count("values") + 1
     if "create" in lowered:  # SQLite compiles the generated columns of a new table at once
         levels += lowered.count("as")
-    is_flat = levels * _EXPRESSION_DEPTH_MAX <= STATEMENT_DEPTH_MAX
+    is_flat = levels * _MAX_EXPRESSION_DEPTH <= MAX_STATEMENT_DEPTH
     if is_flat and not ("over" in lowered and _MAY_HAVE_WINDOW.search(lowered)):
         return False
-    return _depth(tokens_of(lowered)) > STATEMENT_DEPTH_MAX
+    return _depth(tokenize(lowered)) > MAX_STATEMENT_DEPTH
 
 
-def is_compound(sql: str) -> bool:
+def has_compound_select(sql: str) -> bool:
     """Return whether a statement has a compound SELECT or a VALUES clause."""
-    return not _COMPOUNDS.union(("values",)).isdisjoint(tokens_of(sql.lower()))
+    return not _COMPOUNDS.union(("values",)).isdisjoint(tokenize(sql.lower()))
 
 
 class _Group:
@@ -68,7 +68,7 @@ class _Group:
 
     def end_item(self) -> int:
         """Finish the current item, and return the depth of the group so far."""
-        own_depth = min(self.operators, _EXPRESSION_DEPTH_MAX)
+        own_depth = min(self.operators, _MAX_EXPRESSION_DEPTH)
         self.depth = max(self.depth, own_depth + self.child_depth)
         self.operators = self.child_depth = 0
         return self.depth + self.terms * _TERM_DEPTH
@@ -106,19 +106,19 @@ class _Object(NamedTuple):
     names: frozenset[str]  # the words that may name a view or a table
 
 
-class SchemaDepth:
+class SchemaDepthAnalyzer:
     """Bounds the nesting depth of the views and generated columns in a connection's schema."""
 
     def __init__(self) -> None:
         self._objects: dict[int, _Object] = {}  # by the hash of the text; of the last schema only
 
-    def too_deep(self, definitions: Sequence[tuple[str, str, str, str]]) -> frozenset[str]:
+    def find_too_deep(self, definitions: Sequence[tuple[str, str, str, str]]) -> frozenset[str]:
         """Return the names of the tables and views that are nested too deeply to be used.
 
         ``definitions`` has the type, name, table and SQL of the schema's objects. Pass the result
         to ``mentions_any_name``.
         """
-        if sum(len(sql) for *_, sql in definitions) <= SCHEMA_DEPTH_MAX:
+        if sum(len(sql) for *_, sql in definitions) <= MAX_SCHEMA_DEPTH:
             return frozenset()
         known, self._objects = self._objects, {}
         objects: dict[str, _Object] = {}
@@ -134,17 +134,17 @@ class SchemaDepth:
             else:
                 objects[key] = analyzed
         depths = _chain_depths(objects)
-        names = frozenset(name for name, depth in depths.items() if depth > SCHEMA_DEPTH_MAX)
+        names = frozenset(name for name, depth in depths.items() if depth > MAX_SCHEMA_DEPTH)
         return names.union(
             table
             for table, trigger in triggers
-            if trigger.depth > STATEMENT_DEPTH_MAX or not names.isdisjoint(trigger.names)
+            if trigger.depth > MAX_STATEMENT_DEPTH or not names.isdisjoint(trigger.names)
         )
 
 
-def names_any(sql: str, names: AbstractSet[str]) -> bool:
+def mentions_any_name(sql: str, names: AbstractSet[str]) -> bool:
     """Return whether ``sql`` may refer to one of the ``names`` that ``find_too_deep`` returned."""
-    return not names.isdisjoint(map(_key, tokens_of(sql)))
+    return not names.isdisjoint(map(_key, tokenize(sql)))
 
 
 def _key(name: str) -> str:
@@ -153,7 +153,7 @@ def _key(name: str) -> str:
 
 
 def _analyze(kind: str, sql: str) -> _Object:
-    tokens = tokens_of(sql.lower())
+    tokens = tokenize(sql.lower())
     if kind == "table" and tokens[1:2] == ["virtual"]:
         # FTS4 treats an unquoted argument such as content=a-b as one name.
         sources = (_key(match[1].strip()) for match in _CONTENT.finditer(sql.lower()))

@@ -26,25 +26,27 @@ _GE, _GT, _GLOB = (
     apsw.SQLITE_INDEX_CONSTRAINT_GT,
     apsw.SQLITE_INDEX_CONSTRAINT_GLOB,
 )
-_WILD = re.compile(r"[*?\[]")
+_WILDCARD = re.compile(r"[*?\[]")
 _TERMS = {_EQ: "=", _LT: "<", _LE: "<=", _GE: ">=", _GT: ">"}  # operators that an index supports
 _SCAN_COST = 1e6
 _MASK_BITS = 63  # SQLite's column mask has one shared bit for the columns from here on
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class TableScanRequest:
     """The rows and columns that a statement needs from a virtual table. Extra rows are harmless."""
 
     arguments: tuple[Value, ...]  # of a table-valued function
-    first: bytes  # inclusive
-    end: bytes | None  # exclusive; None for no upper bound
+    start_key: bytes  # inclusive
+    end_key: bytes | None  # exclusive; None for no upper bound
     columns: frozenset[str]  # including indexes; other columns may be NULL
-    index: str  # the index to use; empty for none
-    terms: tuple[tuple[str, Value], ...]  # (operator, value) pairs on the indexed expression
+    index_name: str  # the index to use; empty for none
+    index_constraints: tuple[
+        tuple[str, Value], ...
+    ]  # (operator, value) pairs on the indexed expression
 
 
-class Offered(Protocol):
+class VirtualTableSource(Protocol):
     """The schema and rows of a virtual table. If it is ``keyed``, its first column is the key.
 
     SQLite does not pass on constraints on expressions. Each indexed expression is therefore a
@@ -56,7 +58,7 @@ class Offered(Protocol):
     keyed: bool
     indexes: Mapping[str, str]  # the expression of each index, by name
 
-    def rows(self, wanted: Wanted) -> Iterator[Row]:
+    def rows(self, wanted: TableScanRequest) -> Iterator[Row]:
         """Yield the requested rows in any order, with the values of the indexes last.
 
         The iterator is closed when no more rows are needed.
@@ -64,7 +66,7 @@ class Offered(Protocol):
 
 
 @contextmanager
-def offering(tables: Mapping[str, Offered]) -> Iterator[object]:
+def connect_virtual_tables(tables: Mapping[str, VirtualTableSource]) -> Iterator[object]:
     """Yield an in-memory connection with ``tables``, for a ``StatementRunner`` on one thread."""
     connection = apsw.Connection(":memory:")
     try:
@@ -85,7 +87,7 @@ def offering(tables: Mapping[str, Offered]) -> Iterator[object]:
 class _Module:
     """The SQLite virtual table module for one table."""
 
-    def __init__(self, table: Offered) -> None:
+    def __init__(self, table: VirtualTableSource) -> None:
         self._table = table
 
     def Connect(self, *_: Any) -> tuple[str, _Table]:  # noqa: N802 (apsw's names)
@@ -97,7 +99,7 @@ class _Module:
 
 
 class _Table:
-    def __init__(self, table: Offered) -> None:
+    def __init__(self, table: VirtualTableSource) -> None:
         self._table = table
         self._names = (*table.columns, *table.parameters, *table.indexes)
 
@@ -116,7 +118,7 @@ class _Table:
                         return False
                     given[number] = column - own
             elif (
-                self._serves(column, operation)
+                self._supports(column, operation)
                 and info.get_aConstraint_usable(number)
                 and info.get_aConstraint_collation(number) == "BINARY"
             ):
@@ -136,7 +138,7 @@ class _Table:
         info.idxStr = f"{' '.join(plan.values())}|{' '.join(names)}"
         return True
 
-    def _serves(self, column: int, operation: int) -> bool:
+    def _supports(self, column: int, operation: int) -> bool:
         """Return whether the table can use a constraint, which must be on its key or an index."""
         if column == 0:
             return self._table.keyed and (operation in _TERMS or operation == _GLOB)
@@ -157,7 +159,7 @@ class _Table:
 
 
 class _Cursor:
-    def __init__(self, table: Offered) -> None:
+    def __init__(self, table: VirtualTableSource) -> None:
         self._table = table
         self._rows: Iterator[Row] = iter(())
         self._row: Row | None = None
@@ -179,7 +181,9 @@ class _Cursor:
                 bounds.narrow(int(operation), value)
         self._arguments = tuple(arguments)
         columns = frozenset(names.split())
-        wanted = Wanted(self._arguments, *bounds.found(), columns, index, tuple(terms))
+        wanted = TableScanRequest(
+            self._arguments, *bounds.key_range(), columns, index, tuple(terms)
+        )
         self._rows = self._table.rows(wanted)
         self.Next()
 
@@ -222,7 +226,7 @@ class _Bounds:
             return
         text = value.encode()
         if operation == _GLOB:
-            stem = _WILD.split(value, maxsplit=1)[0].encode()
+            stem = _WILDCARD.split(value, maxsplit=1)[0].encode()
             if stem:
                 self._at_least(stem)
                 self._below(stem + b"\xff")  # this byte never occurs in UTF-8
@@ -240,5 +244,5 @@ class _Bounds:
     def _below(self, end: bytes) -> None:
         self._end = end if self._end is None else min(self._end, end)
 
-    def found(self) -> tuple[bytes, bytes | None]:
+    def key_range(self) -> tuple[bytes, bytes | None]:
         return (b"", None) if self._end is None else (self._first, self._end)

@@ -13,14 +13,14 @@ from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner
 from dqlite_py.sqlite.connections import open_configured
 from dqlite_py.sqlite.readers import ReaderPool
-from dqlite_py.vfs.wal import NodeVFS, VirtualWal, WalIndex
+from dqlite_py.vfs.wal import VirtualWal, VirtualWalVFS, WalIndex
 
 
-class Opening(NamedTuple):
+class ConnectionFactory(NamedTuple):
     """The settings that are needed to open all connections of one database."""
 
     path: str
-    vfs: NodeVFS
+    vfs: VirtualWalVFS
     wal: VirtualWal
     wal_index: WalIndex
     clock: Clock | None
@@ -28,12 +28,12 @@ class Opening(NamedTuple):
     reader_cache_kib: int
     foreign_keys: bool
 
-    def open(self, readers: int, kept_frames: int) -> OpenConnections:
+    def open(self, readers: int, max_memory_frames: int) -> OpenConnections:
         """Open all connections. If one cannot be opened, none stays open. Raises apsw.Error."""
         path, clock = self.path, self.clock
-        with ExitStack() as made:
+        with ExitStack() as cleanup:
 
-            def opened(cache_kib: int, *, query_only: bool) -> apsw.Connection:
+            def connect(cache_kib: int, *, query_only: bool) -> apsw.Connection:
                 connection = open_configured(
                     self.vfs,
                     path,
@@ -41,19 +41,19 @@ class Opening(NamedTuple):
                     query_only=query_only,
                     foreign_keys=self.foreign_keys,
                 )
-                made.callback(connection.close)
+                cleanup.callback(connection.close)
                 return connection
 
-            reader = partial(opened, self.reader_cache_kib, query_only=True)
-            writer = opened(self.writer_cache_kib, query_only=False)
-            found = OpenConnections(
+            reader = partial(connect, self.reader_cache_kib, query_only=True)
+            writer = connect(self.writer_cache_kib, query_only=False)
+            connections = OpenConnections(
                 writer,
-                BatchRunner(writer, self.wal, self.wal_index, path, kept_frames),
+                BatchRunner(writer, self.wal, self.wal_index, path, max_memory_frames),
                 ReaderPool([reader() for _ in range(readers)], clock, path),
                 ReaderPool([reader()], clock, path),
             )
-            made.pop_all()
-            return found
+            cleanup.pop_all()
+            return connections
 
 
 class OpenConnections(NamedTuple):

@@ -15,19 +15,19 @@ from typing import Any, Final
 
 from dqlite_py.sqltext import statement_pattern
 
-NAMES_MAX: Final = 200  # up to here the quadratic cost is below that of the rewrite
+MAX_NAMES_WITHOUT_REWRITE: Final = 200  # up to here the quadratic cost is below that of the rewrite
 _CHUNK_VARIABLES: Final = 1000
-VARIABLES_MAX: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
+MAX_VARIABLES: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
 
 # The parts of SQLite's tokenizer that determine where a parameter is.
-ID_CHARACTER: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
-QUOTED: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
-COMMENT: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
-VARIABLE: Final = rf"\?[0-9]*+|[:@$#](?>::)*+{ID_CHARACTER}(?>{ID_CHARACTER}|::)*+(?:\([^\s)]*+\))?"
+IDENTIFIER_CHAR_PATTERN: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
+QUOTED_PATTERN: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
+COMMENT_PATTERN: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
+VARIABLE_PATTERN: Final = rf"\?[0-9]*+|[:@$#](?>::)*+{IDENTIFIER_CHAR_PATTERN}(?>{IDENTIFIER_CHAR_PATTERN}|::)*+(?:\([^\s)]*+\))?"
 # The text up to the next parameter, and that parameter.
 _UP_TO_VARIABLE: Final = re.compile(
-    rf"((?>[ ,()]++|{QUOTED}|{COMMENT}|\ufeff|(?!\$){ID_CHARACTER}++|(?!{VARIABLE}).)*+)"
-    rf"({VARIABLE}|\Z)",
+    rf"((?>[ ,()]++|{QUOTED_PATTERN}|{COMMENT_PATTERN}|\ufeff|(?!\$){IDENTIFIER_CHAR_PATTERN}++|(?!{VARIABLE_PATTERN}).)*+)"
+    rf"({VARIABLE_PATTERN}|\Z)",
     re.DOTALL,
 )
 _NUMBERED: Final = re.compile(r"\?[0-9]")
@@ -40,7 +40,7 @@ _REWRITABLE: Final = statement_pattern(
 _MARKED: Final = re.compile(r"\?[0-9]*+/\*\x01([0-9]+)\*/")
 
 
-def deduplicated(texts: Iterable[str]) -> list[str]:
+def intern_strings(texts: Iterable[str]) -> list[str]:
     """Return ``texts`` as a list in which equal strings are one object, to save memory.
 
     A statement can have millions of tokens.
@@ -49,7 +49,7 @@ def deduplicated(texts: Iterable[str]) -> list[str]:
     return [known.setdefault(text, text) for text in texts]
 
 
-class Numbering:
+class ParameterNumbering:
     """Assigns numbers to the parameters of one statement, in order, as SQLite does."""
 
     def __init__(self) -> None:
@@ -80,20 +80,20 @@ class Numbering:
         return list(map(self._numbers.__getitem__, variables))
 
 
-class Positional:
+class PositionalStatement:
     """A statement with many named parameters, rewritten so that its values bind by position."""
 
     def __init__(
         self, sql: str, texts: list[str], tokens: list[str], pause: Callable[[], object]
     ) -> None:
         """``sql`` consists of ``texts`` alternating with the parameter ``tokens``."""
-        self._numbering = Numbering()
+        self._numbering = ParameterNumbering()
         self._tokens = tokens
         numbers = self._numbering.add_all(tokens)
         pause()
-        self._sources = list(range(1, min(self._numbering.count, VARIABLES_MAX + 1) + 1))
+        self._sources = list(range(1, min(self._numbering.count, MAX_VARIABLES + 1) + 1))
         self.sql = sql
-        is_valid = min(numbers) > 0 and self._numbering.count <= VARIABLES_MAX
+        is_valid = min(numbers) > 0 and self._numbering.count <= MAX_VARIABLES
         self._is_rewritten = is_valid and "\x01" not in sql and _REWRITABLE.match(sql) is not None
         if self._is_rewritten:
             markers = zip(texts, self._anonymous(numbers), range(len(numbers)), strict=False)
@@ -104,21 +104,21 @@ class Positional:
             self.sql = "".join((*chunks, *texts[len(numbers) :]))
 
     @classmethod
-    def of(cls, sql: str, pause: Callable[[], object]) -> Positional | None:
+    def rewrite_if_needed(cls, sql: str, pause: Callable[[], object]) -> PositionalStatement | None:
         """Return the rewritten statement, or None if it has few named parameters.
 
         ``pause`` is called every few milliseconds, to let other threads have the GIL.
         """
-        if len(sql) < 2 * NAMES_MAX:
+        if len(sql) < 2 * MAX_NAMES_WITHOUT_REWRITE:
             return None
-        if sum(map(sql.count, ":@$#")) <= NAMES_MAX and not _NUMBERED.search(sql):
+        if sum(map(sql.count, ":@$#")) <= MAX_NAMES_WITHOUT_REWRITE and not _NUMBERED.search(sql):
             return None
         matches, texts, tokens = _UP_TO_VARIABLE.finditer(sql), list[str](), list[str]()
         while chunk := [match.groups() for match in islice(matches, _CHUNK_VARIABLES)]:
-            texts += deduplicated(text for text, _ in chunk)
-            tokens += deduplicated(token for _, token in chunk if token)
+            texts += intern_strings(text for text, _ in chunk)
+            tokens += intern_strings(token for _, token in chunk if token)
             pause()
-        if len(set(tokens)) <= NAMES_MAX:
+        if len(set(tokens)) <= MAX_NAMES_WITHOUT_REWRITE:
             return None
         return cls(sql, texts, tokens, pause)
 
@@ -132,7 +132,7 @@ class Positional:
         if len(uses) == len(numbers):
             self._sources = numbers
             return ["?"] * len(numbers)
-        spare = VARIABLES_MAX - len(uses)
+        spare = MAX_VARIABLES - len(uses)
         shared: dict[int, str] = {}
         tokens, self._sources = [], []
         for number in numbers:
@@ -140,14 +140,14 @@ class Positional:
             if new is None:
                 self._sources.append(number)
                 new, repeats = "?", uses.pop(number, 1) - 1
-                if repeats and (len(shared) < NAMES_MAX or repeats > spare):
+                if repeats and (len(shared) < MAX_NAMES_WITHOUT_REWRITE or repeats > spare):
                     new = shared[number] = f"?{len(self._sources)}"
                 else:
                     spare -= repeats
             tokens.append(new)
         return tokens
 
-    def values(self, parameters: Any) -> list[Any]:
+    def positional_values(self, parameters: Any) -> list[Any]:
         """Return the values to bind. Raises KeyError or ValueError if they do not fit."""
         names, count = self._numbering.names, self._numbering.count
         if isinstance(parameters, Mapping) and parameters:
@@ -158,7 +158,7 @@ class Positional:
             raise ValueError(f"the statement has {count}, and {len(parameters)} were supplied")
         return [parameters[number - 1] for number in self._sources]
 
-    def original(self, text: str) -> str:
+    def restore_parameter_names(self, text: str) -> str:
         """Return a column name, a message or a part of ``sql`` with the user's parameter names."""
         if not self._is_rewritten:
             return text

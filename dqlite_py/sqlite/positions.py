@@ -7,7 +7,7 @@ from typing import NamedTuple
 from weakref import ref
 
 
-class Position(NamedTuple):
+class WalPosition(NamedTuple):
     """A position in the virtual WAL: generation, frame count, and database size in pages.
 
     ``max_frame`` counts all frames of that generation, including those that the WAL has since
@@ -20,32 +20,32 @@ class Position(NamedTuple):
     page_count: int
 
 
-class Hold:
+class WalPin:
     """A committed WAL position whose page images are retained while this object is referenced."""
 
     __slots__ = ("__weakref__", "position")
 
-    def __init__(self, position: Position) -> None:
+    def __init__(self, position: WalPosition) -> None:
         self.position = position
 
 
-class Holds:
+class WalPins:
     """The pins on one database's WAL.
 
     Code that frees pages must read the committed position first, and check the pins afterwards.
     """
 
     def __init__(self) -> None:
-        self._all: tuple[ref[Hold], ...] = ()
+        self._pins: tuple[ref[WalPin], ...] = ()
 
-    def latest(self) -> Position | None:
+    def latest_pinned(self) -> WalPosition | None:
         """Return the latest pinned position; only later frames may be pruned. Thread-safe."""
-        held = [hold.position for hold in [one() for one in self._all] if hold is not None]
-        return max(held, default=None)
+        positions = [hold.position for hold in [one() for one in self._pins] if hold is not None]
+        return max(positions, default=None)
 
-    def take(self, committed: Callable[[], Position]) -> Hold:
+    def pin(self, committed: Callable[[], WalPosition]) -> WalPin:
         """Pin the current committed position. Only one thread at a time may call this."""
-        hold = Hold(committed())
-        self._all = (*(one for one in self._all if one() is not None), ref(hold))
-        hold.position = committed()  # read it again: only from now on are its pages protected
-        return hold
+        new_pin = WalPin(committed())
+        self._pins = (*(one for one in self._pins if one() is not None), ref(new_pin))
+        new_pin.position = committed()  # read it again: only from now on are its pages protected
+        return new_pin

@@ -15,18 +15,18 @@ import apsw
 
 from dqlite_py.errors import InvariantBroken, ReadInterrupted, TooManyRequests
 from dqlite_py.seams import Clock
-from dqlite_py.sqlite.connections import translate
-from dqlite_py.sqlite.supervisor import roll_back
+from dqlite_py.sqlite.connections import translate_error
+from dqlite_py.sqlite.supervisor import roll_back_transaction
 
 T = TypeVar("T")
 
 
-LOOK_STEPS = 20_000  # SQLite VM steps (a few ms) between two checks for cancellation
-ALONE_S_MAX = 5.0  # for a single statement, which has no cancellation handle
-SPARED_S_MAX = 300.0  # snapshots and copies wait for the oldest read
+PROGRESS_CHECK_STEPS = 20_000  # SQLite VM steps (a few ms) between two checks for cancellation
+MAX_SINGLE_STATEMENT_S = 5.0  # for a single statement, which has no cancellation handle
+MAX_PROTECTED_READ_S = 300.0  # snapshots and copies wait for the oldest read
 
 
-class Stop:
+class ReadCancellation:
     """The cancellation state of one read. Any thread may set ``cancelled`` to stop the read.
 
     A read with ``is_protected`` is not interrupted because of its age, up to MAX_PROTECTED_READ_S.
@@ -35,46 +35,48 @@ class Stop:
     block. The read interrupts itself when ``must_yield`` returns True.
     """
 
-    __slots__ = ("interrupted", "must_yield", "others_wait", "spared", "wanted")
+    __slots__ = ("cancelled", "has_waiters", "interrupted", "is_protected", "must_yield")
 
     def __init__(self) -> None:
-        self.wanted = False
-        self.others_wait = False
-        self.spared = False
+        self.cancelled = False
+        self.has_waiters = False
+        self.is_protected = False
         self.interrupted = False
         self.must_yield: Callable[[], bool] = bool
 
-    def is_due(self) -> bool:
+    def should_stop(self) -> bool:
         """Return whether the read must end now. Called on the reader thread."""
         if self.must_yield():
             self.interrupted = True
-        return self.wanted or self.interrupted
+        return self.cancelled or self.interrupted
 
 
-_CURRENT: ContextVar[Stop] = ContextVar("stop")  # each thread has a context of its own
+_CURRENT: ContextVar[ReadCancellation] = ContextVar("stop")  # each thread has a context of its own
 
 
-def current_stop() -> Stop:
+def current_cancellation() -> ReadCancellation:
     """Return the cancellation state of the read that this thread is running."""
     return _CURRENT.get()
 
 
-def is_read_stopped() -> bool:
+def is_read_cancelled() -> bool:
     """Return whether this thread is running a read that must end."""
     stop = _CURRENT.get(None)
-    return stop is not None and stop.is_due()
+    return stop is not None and stop.should_stop()
 
 
-def stop_with_current_read(session: object) -> None:
+def cancel_with_current_read(session: object) -> None:
     """Make a second connection's statements stop when this thread's read is cancelled."""
     assert isinstance(session, apsw.Connection)
-    session.set_progress_handler(current_stop().is_due, LOOK_STEPS, id=Stop)
+    session.set_progress_handler(
+        current_cancellation().should_stop, PROGRESS_CHECK_STEPS, id=ReadCancellation
+    )
 
 
-class Streamed:
+class StreamedRead:
     """A read whose rows are sent to the client while it is still running."""
 
-    def begins(self, stop: Stop | None) -> None:
+    def on_start(self, stop: ReadCancellation | None) -> None:
         """Prepare on the reader thread, before the snapshot is fixed; this may protect ``stop``."""
 
     def __call__(self, session: apsw.Connection) -> Any:
@@ -84,21 +86,21 @@ class Streamed:
 class _Reader:
     """One read connection, with the start time and deadline of its current read."""
 
-    __slots__ = ("_clock", "connection", "ends_s", "since_s", "stop")
+    __slots__ = ("_clock", "connection", "deadline_s", "started_s", "stop")
 
     def __init__(self, connection: apsw.Connection, clock: Clock | None) -> None:
         self._clock = clock
         self.connection = connection
-        self.since_s: float | None = None
-        self.ends_s = math.inf
-        self.stop: Stop | None = None
-        connection.set_progress_handler(self.is_stopped, LOOK_STEPS)
+        self.started_s: float | None = None
+        self.deadline_s = math.inf
+        self.stop: ReadCancellation | None = None
+        connection.set_progress_handler(self.is_stopped, PROGRESS_CHECK_STEPS)
 
     def is_stopped(self) -> bool:
         """Return whether the current read was cancelled or has passed its deadline."""
         if self.stop is not None:
-            return self.stop.is_due()
-        return self._clock is not None and self._clock.now_s() > self.ends_s
+            return self.stop.should_stop()
+        return self._clock is not None and self._clock.now_s() > self.deadline_s
 
 
 class ReaderPool:
@@ -119,7 +121,7 @@ class ReaderPool:
         self,
         query: Callable[[apsw.Connection], T],
         first_step: Callable[[], None] | None,
-        stop: Stop | None = None,
+        stop: ReadCancellation | None = None,
     ) -> T:
         """Run ``query`` in a read transaction whose snapshot is fixed before ``first_step`` runs.
 
@@ -130,7 +132,7 @@ class ReaderPool:
         cancelled or too slow. Raises TooManyRequests if all connections are in use, and
         StatementFailed or Fatal for a SQLite error.
         """
-        if self.paused or (stop is not None and stop.wanted):
+        if self.paused or (stop is not None and stop.cancelled):
             raise ReadInterrupted
         taken: list[_Reader] = []
         try:
@@ -141,17 +143,19 @@ class ReaderPool:
             except IndexError:
                 raise ReadInterrupted if self._closed or self.paused else TooManyRequests from None
             reader = taken[0]
-            reader.since_s = 0.0 if self._clock is None else self._clock.now_s()
+            reader.started_s = 0.0 if self._clock is None else self._clock.now_s()
             reader.stop = stop
             if stop is not None:
                 _CURRENT.set(stop)
-            if isinstance(query, Streamed):
-                query.begins(stop)
-            reader.ends_s = reader.since_s + ALONE_S_MAX if first_step is None else math.inf
+            if isinstance(query, StreamedRead):
+                query.on_start(stop)
+            reader.deadline_s = (
+                reader.started_s + MAX_SINGLE_STATEMENT_S if first_step is None else math.inf
+            )
             return self._run(reader.connection, query, first_step)
         finally:
             if taken:
-                taken[0].since_s = taken[0].stop = None
+                taken[0].started_s = taken[0].stop = None
                 self._idle.append(taken[0])
 
     def _run(
@@ -168,7 +172,7 @@ class ReaderPool:
         except apsw.InterruptError as error:
             raise ReadInterrupted from error
         except apsw.Error as error:
-            raise translate(error, self._path) from error
+            raise translate_error(error, self._path) from error
         if connection.txn_state("main") != apsw.SQLITE_TXN_NONE:
             raise InvariantBroken(detail="a query left its read transaction open")
         return result
@@ -176,7 +180,7 @@ class ReaderPool:
     @property
     def in_use(self) -> int:
         """The number of connections that are running a read."""
-        return sum(reader.since_s is not None for reader in self._all)
+        return sum(reader.started_s is not None for reader in self._all)
 
     def interrupt(self, older_than_s: float) -> int:
         """Interrupt the reads that have run for at least ``older_than_s``, and return their number.
@@ -193,12 +197,12 @@ class ReaderPool:
             now_s = math.inf if self._clock is None else self._clock.now_s()
             count = 0
             for reader in self._all:
-                since_s, stop = reader.since_s, reader.stop
+                since_s, stop = reader.started_s, reader.stop
                 if since_s is None:
                     continue
                 age_s = now_s - since_s
-                spared = stop is not None and stop.spared and older_than_s > 0
-                if age_s >= older_than_s and not (spared and age_s < SPARED_S_MAX):
+                spared = stop is not None and stop.is_protected and older_than_s > 0
+                if age_s >= older_than_s and not (spared and age_s < MAX_PROTECTED_READ_S):
                     if stop is not None:
                         stop.interrupted = True
                     reader.connection.interrupt()
@@ -234,4 +238,4 @@ def _in_transaction(
         first_step()
         return query(connection)
     finally:
-        roll_back(connection)
+        roll_back_transaction(connection)

@@ -20,14 +20,14 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 
 from dqlite_py import sqltext
-from dqlite_py.sqlite.connections import SQLITE_VERSION, without_views
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqlite.connections import SQLITE_VERSION, views_disabled
+from dqlite_py.sqltext import quote_identifier
 
 Connection: TypeAlias = Any  # an apsw connection; its rows are untyped
 
-STAMP: Final = "_dqlite_sqlite_"
+VERSION_STAMP_PREFIX: Final = "_dqlite_sqlite_"
 # For all indexes of a database, which must fit in one transaction.
-RENEWED_BYTES_MAX: Final = 32 << 20
+MAX_REINDEX_BYTES: Final = 32 << 20
 _INDEXES: Final = """
     SELECT i.name, i.tbl_name, i.rootpage, i.sql, t.sql FROM sqlite_schema i
     JOIN sqlite_schema t ON t.type = 'table' AND t.name = i.tbl_name
@@ -36,10 +36,10 @@ _INDEXES: Final = """
         OR EXISTS (SELECT 1 FROM pragma_index_list(i.tbl_name) l WHERE l.name = i.name AND partial)
         OR EXISTS (SELECT 1 FROM pragma_index_xinfo(i.name) x
             JOIN pragma_table_xinfo(i.tbl_name) c ON c.cid = x.cid WHERE c.hidden IN (2, 3)))"""
-_STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{STAMP}*'"  # noqa: S608
+_STAMPS: Final = f"SELECT name FROM sqlite_schema WHERE name GLOB '{VERSION_STAMP_PREFIX}*'"  # noqa: S608
 _VIRTUAL: Final = "SELECT 1 FROM sqlite_schema WHERE sql LIKE 'create virtual%' LIMIT 1"
 # A trigger may call changes() directly or through a view.
-_ASKS_CHANGES: Final = """SELECT 1 FROM sqlite_schema
+_CALLS_CHANGES: Final = """SELECT 1 FROM sqlite_schema
     WHERE type IN ('trigger', 'view') AND sql LIKE '%changes%' LIMIT 1"""
 _COLUMNS: Final = "SELECT name, type, hidden FROM pragma_table_xinfo(?)"
 _COMPARES: Final = frozenset(("=", "<", ">", "is", "not"))
@@ -49,17 +49,17 @@ _PLAIN: Final = _COMPARES | frozenset(
         "collate", "nocase", "binary", "rtrim",
     )
 )  # fmt: skip
-_OF_TEXTS: Final = frozenset(
+_TEXT_FUNCTIONS: Final = frozenset(
     (
         "lower", "upper", "trim", "ltrim", "rtrim", "length",
         "coalesce", "ifnull", "nullif",
     )
 )  # fmt: skip
-_PROBLEMS_MAX: Final = 100  # SQLite reports no more for one table, even if there are more
+_MAX_PROBLEMS: Final = 100  # SQLite reports no more for one table, even if there are more
 _OPENS: Final = ("OpenRead", "OpenWrite", "ReopenIdx")
 
 
-class Doubtful(NamedTuple):
+class VersionDependentIndex(NamedTuple):
     """An index whose content may depend on the SQLite version.
 
     ``stored_columns`` has the name and expression of the stored generated columns that it may use.
@@ -69,24 +69,24 @@ class Doubtful(NamedTuple):
     table: str
     root_page: int
     sql: str
-    stored: tuple[tuple[str, str], ...]
+    stored_columns: tuple[tuple[str, str], ...]
 
 
-def doubtful(session: Connection) -> list[Doubtful]:
+def version_dependent_indexes(session: Connection) -> list[VersionDependentIndex]:
     """Return the indexes whose content may depend on the SQLite version."""
-    found = []
+    indexes = []
     for name, table, root_page, sql, table_sql in session.execute(_INDEXES).fetchall():
         columns = session.execute(_COLUMNS, (table,)).fetchall()
-        made = {column.lower() for column, _, hidden in columns if hidden in (2, 3)}
+        generated = {column.lower() for column, _, hidden in columns if hidden in (2, 3)}
         texts = {column.lower(): _is_text(kind) for column, kind, _ in columns}
         words = [one.group().strip('"`[]').lower() for one in sqltext.tokens(sql or "")]
-        uses_generated = not sql or not made.isdisjoint(words)
-        if not uses_generated and _is_sure(words[words.index("on") + 2 :], texts):
+        uses_generated = not sql or not generated.isdisjoint(words)
+        if not uses_generated and _is_version_independent(words[words.index("on") + 2 :], texts):
             continue
         stored = [column for column, _, hidden in columns if hidden == 3 and uses_generated]
-        terms = tuple((column, _term(table_sql, column)) for column in stored)
-        found.append(Doubtful(name, table, root_page, sql, terms))
-    return found
+        terms = tuple((column, _generated_expression(table_sql, column)) for column in stored)
+        indexes.append(VersionDependentIndex(name, table, root_page, sql, terms))
+    return indexes
 
 
 def _is_text(kind: str) -> bool:
@@ -95,14 +95,14 @@ def _is_text(kind: str) -> bool:
     return "INT" not in kind and any(part in kind for part in ("CHAR", "CLOB", "TEXT"))
 
 
-def _is_sure(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
+def _is_version_independent(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
     """Return whether all SQLite versions compute the same value for the expression ``words``."""
     only_texts = all(texts.get(word, True) for word in words)
     for at, word in enumerate(words):
         following = words[at + 1] if at + 1 < len(words) else ""
         # A function call, even if a column has the same name.
         if following == "(" and word not in _PLAIN:
-            if not _takes_texts(words[at:], texts):
+            if not _is_call_on_texts(words[at:], texts):
                 return False
             continue
         is_text = word[:1] == "'"
@@ -115,9 +115,9 @@ def _is_sure(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
     return True
 
 
-def _takes_texts(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
+def _is_call_on_texts(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
     """Return whether ``words`` begins with a call of a text function on text arguments only."""
-    if words[0] not in _OF_TEXTS:
+    if words[0] not in _TEXT_FUNCTIONS:
         return False
     end = next((at for at, word in enumerate(words) if word == ")"), len(words))
     return all(texts.get(word, True) for word in words[1:end]) and "(" not in words[2:end]
@@ -127,7 +127,7 @@ def _has_digit(word: str) -> bool:
     return any(map(str.isdecimal, word))
 
 
-def _term(table_sql: str, column: str) -> str:
+def _generated_expression(table_sql: str, column: str) -> str:
     """Return the expression of a generated column from its CREATE TABLE statement."""
     depth, begins, is_column = 0, -1, False
     before = ""
@@ -148,26 +148,26 @@ def _term(table_sql: str, column: str) -> str:
 
 
 # --- on the leader --------------------------------------------------------------------------------
-def stamp(session: Connection) -> None:
+def write_version_stamp(session: Connection) -> None:
     """Stamp this SQLite version into the schema if any index depends on the version.
 
     All indexes must already be correct for this version. Other stamps are removed.
     """
-    found = [name for (name,) in session.execute(_STAMPS)]
-    wanted = [STAMP + SQLITE_VERSION] if doubtful(session) else []
-    if found != wanted:
-        for name in found:
-            session.execute(f"DROP TABLE {quoted(name)}")
+    current = [name for (name,) in session.execute(_STAMPS)]
+    wanted = [VERSION_STAMP_PREFIX + SQLITE_VERSION] if version_dependent_indexes(session) else []
+    if current != wanted:
+        for name in current:
+            session.execute(f"DROP TABLE {quote_identifier(name)}")
         for name in wanted:
-            session.execute(f"CREATE TABLE {quoted(name)}(empty)")
+            session.execute(f"CREATE TABLE {quote_identifier(name)}(empty)")
 
 
-def is_stamped(session: Connection) -> bool:
+def has_current_version_stamp(session: Connection) -> bool:
     """Return whether the schema has the stamp of this SQLite version and of no other."""
-    return [name for (name,) in session.execute(_STAMPS)] == [STAMP + SQLITE_VERSION]
+    return [name for (name,) in session.execute(_STAMPS)] == [VERSION_STAMP_PREFIX + SQLITE_VERSION]
 
 
-class Dropped(NamedTuple):
+class DroppedIndex(NamedTuple):
     """An index that was dropped because it could not be rebuilt, with the SQL to recreate it."""
 
     index_name: str
@@ -175,42 +175,42 @@ class Dropped(NamedTuple):
     sql: str
 
 
-def renew(session: Connection) -> list[Dropped]:
+def rebuild_stale_indexes(session: Connection) -> list[DroppedIndex]:
     """Rebuild the indexes that are wrong for this SQLite version, and stamp the version.
 
     An index that cannot be rebuilt is dropped. Returns the dropped indexes.
     """
-    by_table: dict[str, list[Doubtful]] = {}
-    for index in doubtful(session):
+    by_table: dict[str, list[VersionDependentIndex]] = {}
+    for index in version_dependent_indexes(session):
         by_table.setdefault(index.table, []).append(index)
-    dropped: list[Dropped] = []
-    left_bytes = RENEWED_BYTES_MAX
+    dropped: list[DroppedIndex] = []
+    left_bytes = MAX_REINDEX_BYTES
     for table, indexes in by_table.items():
-        check = f"PRAGMA integrity_check({quoted(table)})"
+        check = f"PRAGMA integrity_check({quote_identifier(table)})"
         try:
-            found = [str(row[0]).rpartition(" index ")[2] for row in session.execute(check)]
+            problems = [str(row[0]).rpartition(" index ")[2] for row in session.execute(check)]
         except (apsw.SQLError, apsw.TooBigError):
             continue  # a restored table can need a collation or a function that the server lacks
         for index in list(indexes):
-            if index.name not in found and len(found) < _PROBLEMS_MAX:
+            if index.name not in problems and len(problems) < _MAX_PROBLEMS:
                 continue
             left_bytes -= _size(session, index.name)
-            if reason := _fill(session, index, fits=left_bytes >= 0):
+            if reason := _reindex(session, index, fits=left_bytes >= 0):
                 dropped.append(_drop(session, index, reason))
                 indexes.remove(index)
         # This must come after the rebuild, because an update must find the row in every index.
-        used_bytes, reason = _compute_again(session, table, indexes, left_bytes)
+        used_bytes, reason = _recompute_stored_columns(session, table, indexes, left_bytes)
         left_bytes -= used_bytes
         if reason:
             dropped += [_drop(session, index, reason) for index in indexes]
-    stamp(session)
+    write_version_stamp(session)
     return dropped
 
 
-def _drop(session: Connection, index: Doubtful, reason: str) -> Dropped:
+def _drop(session: Connection, index: VersionDependentIndex, reason: str) -> DroppedIndex:
     if index.sql:  # otherwise it belongs to a constraint and cannot be dropped
-        session.execute(f"DROP INDEX {quoted(index.name)}")
-    return Dropped(index.name, reason, index.sql)
+        session.execute(f"DROP INDEX {quote_identifier(index.name)}")
+    return DroppedIndex(index.name, reason, index.sql)
 
 
 def _size(session: Connection, name: str) -> int:
@@ -221,45 +221,45 @@ def _size(session: Connection, name: str) -> int:
 def _sizes(session: Connection, table: str) -> tuple[int, int]:
     """Return the size of a table with its indexes, and the bytes that updating a row may change."""
     names = "SELECT name FROM sqlite_schema WHERE tbl_name = ? AND rootpage"
-    found = [name for (name,) in session.execute(names, (table,))]
+    btrees = [name for (name,) in session.execute(names, (table,))]
     ((page_bytes,),) = session.execute("PRAGMA page_size")
-    return sum(_size(session, name) for name in found), len(found) * page_bytes
+    return sum(_size(session, name) for name in btrees), len(btrees) * page_bytes
 
 
-def _fill(session: Connection, index: Doubtful, *, fits: bool) -> str:
+def _reindex(session: Connection, index: VersionDependentIndex, *, fits: bool) -> str:
     """Rebuild an index. Return the reason if that fails, otherwise an empty string."""
     if not fits:
         return "it is too large to be filled anew on the way"
     try:
-        session.execute(f"REINDEX {quoted(index.name)}")
+        session.execute(f"REINDEX {quote_identifier(index.name)}")
     except (apsw.ConstraintError, apsw.SQLError) as error:
         return str(error)
     return ""
 
 
-def _compute_again(
-    session: Connection, table: str, indexes: Sequence[Doubtful], most_bytes: int
+def _recompute_stored_columns(
+    session: Connection, table: str, indexes: Sequence[VersionDependentIndex], max_bytes: int
 ) -> tuple[int, str]:
     """Rewrite the rows whose stored generated columns differ from what this version computes.
 
     Otherwise an index on those columns would become wrong at the next update of another column.
     Returns an upper bound for the bytes changed, and the reason for a failure or an empty string.
     """
-    stored = next((index.stored for index in indexes if index.stored), ())
+    stored = next((index.stored_columns for index in indexes if index.stored_columns), ())
     if not stored:
         return 0, ""
-    where = " OR ".join(f"{quoted(column)} IS NOT ({term})" for column, term in stored)
-    query = f"SELECT count(*) FROM {quoted(table)} WHERE "  # noqa: S608
+    where = " OR ".join(f"{quote_identifier(column)} IS NOT ({term})" for column, term in stored)
+    query = f"SELECT count(*) FROM {quote_identifier(table)} WHERE "  # noqa: S608
     try:
         ((rows,),) = session.execute(query + where)
     except apsw.SQLError:  # the definition was not parsed correctly, so any row may differ
         where = "1"
         ((rows,),) = session.execute(query + where)
-    all_bytes, one_bytes = _sizes(session, table)
-    size_bytes = min(all_bytes, rows * one_bytes)
-    if size_bytes > most_bytes:
+    all_bytes, row_bytes = _sizes(session, table)
+    size_bytes = min(all_bytes, rows * row_bytes)
+    if size_bytes > max_bytes:
         return 0, "columns that are stored are too many to be computed anew on the way"
-    with without_views(session):
+    with views_disabled(session):
         ((without_rowid,),) = session.execute(
             "SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?", (table,)
         )
@@ -268,8 +268,8 @@ def _compute_again(
         ((key,),) = session.execute("SELECT name FROM pragma_table_info(?) WHERE pk = 1", (table,))
     session.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     try:
-        same = f"{quoted(key)} = {quoted(key)}"
-        session.execute(f"UPDATE {quoted(table)} SET {same} WHERE {where}")  # noqa: S608
+        same = f"{quote_identifier(key)} = {quote_identifier(key)}"
+        session.execute(f"UPDATE {quote_identifier(table)} SET {same} WHERE {where}")  # noqa: S608
     except (apsw.ConstraintError, apsw.SQLError) as error:
         return 0, str(error)
     finally:
@@ -278,38 +278,46 @@ def _compute_again(
 
 
 # --- on any member --------------------------------------------------------------------------------
-class Schema:
+class SchemaCache:
     """Facts about a connection's schema, cached until the schema changes."""
 
-    __slots__ = ("_doubtful_pages", "_schema_token", "_token", "asks_changes", "has_virtual")
+    __slots__ = (
+        "_schema_token",
+        "_token",
+        "_unverified_root_pages",
+        "has_virtual_tables",
+        "may_call_changes",
+    )
 
     def __init__(self, schema_token: Callable[[], int]) -> None:
         """The cache is rebuilt whenever ``schema_token`` changes; see ``schema_identity``."""
         self._schema_token = schema_token
         self._token: int | None = None
-        self._doubtful_pages: frozenset[int] = frozenset()
-        self.has_virtual = False  # these access other tables without the authorizer
-        self.asks_changes = False  # possibly from inside a trigger
+        self._unverified_root_pages: frozenset[int] = frozenset()
+        self.has_virtual_tables = False  # these access other tables without the authorizer
+        self.may_call_changes = False  # possibly from inside a trigger
 
-    def look(self, session: Connection) -> int:
+    def refresh(self, session: Connection) -> int:
         """Update the cache to the schema that ``session`` sees, and return the schema token."""
         token = self._schema_token()
         if token != self._token:
             self._token = None  # an error below must not leave a half-built cache valid
-            self.has_virtual = bool(session.execute(_VIRTUAL).fetchall())
-            self.asks_changes = bool(session.execute(_ASKS_CHANGES).fetchall())
-            self._doubtful_pages = frozenset(
-                () if is_stamped(session) else (one.root_page for one in doubtful(session))
+            self.has_virtual_tables = bool(session.execute(_VIRTUAL).fetchall())
+            self.may_call_changes = bool(session.execute(_CALLS_CHANGES).fetchall())
+            self._unverified_root_pages = frozenset(
+                ()
+                if has_current_version_stamp(session)
+                else (one.root_page for one in version_dependent_indexes(session))
             )
             self._token = token
         return token
 
     def needs_leader(self, session: Connection, sql: str, parameters: Any) -> bool:
         """Return whether a statement uses an index that another SQLite version has built."""
-        if not self._doubtful_pages:
+        if not self._unverified_root_pages:
             return False
         try:
             plan: Iterable[Any] = session.execute(f"EXPLAIN {sql}", parameters or None).fetchall()
         except (apsw.Error, ValueError, KeyError, TypeError):
             return False  # the statement will fail when it runs
-        return any(row[1] in _OPENS and row[3] in self._doubtful_pages for row in plan)
+        return any(row[1] in _OPENS and row[3] in self._unverified_root_pages for row in plan)

@@ -21,7 +21,7 @@ from dqlite_py.errors import InvariantBroken, StatementFailed
 
 T = TypeVar("T")
 
-DEFAULT_BUDGET_BYTES: Final = 256 << 20
+DEFAULT_SQL_MEMORY_BYTES: Final = 256 << 20
 _SEARCHED_INTS: Final = 96  # at the start of SQLite's connection structure, which has about 200
 _STOPPED_LIMITS: Final = (apsw.SQLITE_LIMIT_LENGTH, apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH)
 _STOPPED_LENGTH: Final = 30  # the lowest length limit that SQLite supports
@@ -31,7 +31,7 @@ class OutOfMemory(StatementFailed):
     """SQLite could not allocate memory for a statement of the server. Nothing has changed."""
 
 
-OUT_OF_MEMORY: Final = (apsw.NoMemError, MemoryError, OutOfMemory)
+OUT_OF_MEMORY_ERRORS: Final = (apsw.NoMemError, MemoryError, OutOfMemory)
 
 
 class StopReason(Enum):
@@ -41,7 +41,7 @@ class StopReason(Enum):
     MEMORY = auto()
 
 
-class Deadline(Protocol):
+class StatementDeadline(Protocol):
     """The CPU time limit of a statement. Both methods can be called from any thread."""
 
     def is_overdue(self) -> bool:
@@ -73,7 +73,7 @@ def _limits_offset() -> int:
     raise InvariantBroken(detail="cannot locate the run-time limits in this version of SQLite")
 
 
-class Execution:
+class SupervisedStatement:
     """One user statement under supervision, from before it is compiled until it ends."""
 
     __slots__ = (
@@ -87,7 +87,7 @@ class Execution:
         "stop_reason",
     )
 
-    def __init__(self, connection: apsw.Connection, deadline: Deadline | None) -> None:
+    def __init__(self, connection: apsw.Connection, deadline: StatementDeadline | None) -> None:
         self._connection = connection
         self._address = connection.sqlite3_pointer() + _limits_offset()
         self._is_active, self._is_stopping = True, False
@@ -134,16 +134,16 @@ class Execution:
         return (ctypes.c_int * (max(_STOPPED_LIMITS) + 1)).from_address(self._address)
 
 
-class Supervisor:
+class StatementSupervisor:
     """Tracks the running user statements, and keeps them within the shared memory budget."""
 
     def __init__(self) -> None:
-        self.budget_bytes = DEFAULT_BUDGET_BYTES
+        self.budget_bytes = DEFAULT_SQL_MEMORY_BYTES
         # Whether the budget applies to SQLite's whole heap. If not, the server is embedded in a
         # program that may use the same library, and only growth during a statement counts.
         self.owns_heap = False
-        self.running: set[Execution] = set()
-        self.is_watched = False  # a watchdog chooses the statement to stop when memory is short
+        self.running: set[SupervisedStatement] = set()
+        self.has_watchdog = False  # a watchdog chooses the statement to stop when memory is short
         self.wake_watchdog: Callable[[], None] | None = None  # set while the watchdog is idle
         self._hard_limit_bytes = 0
         self._reserving: set[object] = set()  # retries that may use the reserve
@@ -154,28 +154,30 @@ class Supervisor:
         self.budget_bytes, self.owns_heap = budget_bytes, owns_heap
 
     @property
-    def row_bytes_max(self) -> int:
+    def max_row_bytes(self) -> int:
         """The size limit of a result row, which is copied several times before it is sent."""
         return self.budget_bytes // 2
 
     @property
-    def schema_bytes_max(self) -> int:
+    def max_schema_bytes(self) -> int:
         """The size limit of a database's parsed schema, of which each connection holds a copy."""
         return self.budget_bytes // 16
 
     @property
-    def is_under_pressure(self) -> bool:
+    def is_under_memory_pressure(self) -> bool:
         """Whether SQLite's heap is so large that connections should release their caches."""
         return self.owns_heap and apsw.memory_used() > self.budget_bytes // 4
 
     @property
-    def preempts(self) -> bool:
+    def is_preempting(self) -> bool:
         """Whether all user statements must end because the server needs their memory."""
         return bool(self._preempting)
 
-    def start(self, connection: apsw.Connection, deadline: Deadline | None) -> Execution:
+    def start(
+        self, connection: apsw.Connection, deadline: StatementDeadline | None
+    ) -> SupervisedStatement:
         """Register a statement that is about to be compiled. The caller calls ``finish``."""
-        execution = Execution(connection, deadline)
+        execution = SupervisedStatement(connection, deadline)
         if not self.running:
             # Small statements must work even if schemas and caches have filled the budget.
             budget_bytes = self.budget_bytes
@@ -187,21 +189,21 @@ class Supervisor:
             wake()
         return execution
 
-    def finish(self, execution: Execution) -> None:
+    def finish(self, execution: SupervisedStatement) -> None:
         """Unregister a statement. Idempotent."""
         execution.finish()
         self.running.discard(execution)
         self.apply_hard_limit()
 
-    def is_interrupted(self, deadline: Deadline) -> bool:
+    def is_interrupted(self, deadline: StatementDeadline) -> bool:
         """Return whether the statement that runs under this deadline has been interrupted."""
         return any(one.deadline is deadline and one.is_interrupted for one in list(self.running))
 
-    def has_grown(self, execution: Execution) -> bool:
+    def has_heap_grown(self, execution: SupervisedStatement) -> bool:
         """Return whether the heap has grown noticeably since a statement began."""
         return apsw.memory_used() - execution.start_bytes > self.budget_bytes // 16
 
-    def exceeds_budget(self, execution: Execution) -> bool:
+    def exceeds_budget(self, execution: SupervisedStatement) -> bool:
         """Return whether the heap is over the budget, and the statement may be the reason."""
         used_bytes = apsw.memory_used()
         grown_bytes = used_bytes - execution.start_bytes
@@ -209,9 +211,9 @@ class Supervisor:
             return grown_bytes > self.budget_bytes
         return used_bytes > self.budget_bytes and grown_bytes > self.budget_bytes // 8
 
-    def must_stop(self, execution: Execution) -> bool:
+    def must_stop(self, execution: SupervisedStatement) -> bool:
         """Return whether a statement must stop. Called by the statement's own progress handler."""
-        if not self.is_watched and self.exceeds_budget(execution):
+        if not self.has_watchdog and self.exceeds_budget(execution):
             execution.stop_reason = StopReason.MEMORY
         return execution.stop_reason is not None
 
@@ -230,7 +232,7 @@ class Supervisor:
             return 0
         return self._hard_limit_bytes + (self.budget_bytes // 4 if self._reserving else 0)
 
-    def retrying(self, operation: Callable[[], T]) -> T:
+    def retry_on_oom(self, operation: Callable[[], T]) -> T:
         """Run an operation of the server, and retry it if user statements have taken its memory.
 
         The first retry may use a reserve above the hard limit. The second has no limit, and all
@@ -238,15 +240,15 @@ class Supervisor:
         """
         try:
             return operation()
-        except OUT_OF_MEMORY:
+        except OUT_OF_MEMORY_ERRORS:
             if not self.owns_heap:
                 raise
         try:
-            return self.with_reserve(operation)
-        except OUT_OF_MEMORY:
+            return self.run_with_reserve(operation)
+        except OUT_OF_MEMORY_ERRORS:
             return self._run_in(self._preempting, operation)
 
-    def with_reserve(self, operation: Callable[[], T]) -> T:
+    def run_with_reserve(self, operation: Callable[[], T]) -> T:
         """Run an operation of the server with the hard limit raised by the reserve."""
         return self._run_in(self._reserving, operation)
 
@@ -260,14 +262,14 @@ class Supervisor:
             self.apply_hard_limit()
 
 
-SUPERVISOR: Final = Supervisor()
+STATEMENT_SUPERVISOR: Final = StatementSupervisor()
 
 
-def roll_back(connection: apsw.Connection) -> None:
+def roll_back_transaction(connection: apsw.Connection) -> None:
     """Roll back the open transaction, if there is one, even when the heap is at its limit."""
 
     def attempt() -> None:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
 
-    SUPERVISOR.retrying(attempt)
+    STATEMENT_SUPERVISOR.retry_on_oom(attempt)

@@ -15,11 +15,11 @@ import apsw
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.sqlite.scratch_vfs import UnlockedFile
 from dqlite_py.system.time_slices import renew_slice
-from dqlite_py.vfs.sums import PageSums
-from dqlite_py.vfs.wal import MainFileOpener, NodeVFS, VirtualWal
+from dqlite_py.vfs.sums import PageChecksums
+from dqlite_py.vfs.wal import MainFileOpener, VirtualWal, VirtualWalVFS
 
-TEMPORARY_BYTES_MAX: Final = 4 << 30  # of all temporary files of one database
-_CHECKED_BYTES: Final = 1 << 20  # growth between two checks of the free space
+MAX_TEMPORARY_BYTES: Final = 4 << 30  # of all temporary files of one database
+_SPACE_CHECK_INTERVAL_BYTES: Final = 1 << 20  # growth between two checks of the free space
 _JOURNAL_MEMORY_BYTES: Final = 2 << 20  # per statement journal; a longer one goes to disk
 _serial = itertools.count(1)
 
@@ -37,8 +37,8 @@ class TemporaryFiles:
         self,
         disk: Disk,
         directory: str,
-        require_room: Callable[[int], None],
-        require_journal_room: Callable[[int], None] | None = None,
+        require_space: Callable[[int], None],
+        require_journal_space: Callable[[int], None] | None = None,
     ) -> None:
         """``require_space(n)`` raises OSError if n more bytes would use the disk's reserve.
 
@@ -50,16 +50,18 @@ class TemporaryFiles:
         """
         self._disk = disk
         self._directory = directory
-        self._require_room, self._require_journal_room = require_room, require_journal_room
+        self._require_space, self._require_journal_space = require_space, require_journal_space
         self._sizes: dict[int, int] = {}  # of the open files, by their serial number
 
     def create(self, *, is_journal: bool = False) -> UnlockedFile:
         """Return a new file, which disappears when it is closed. Raises TemporaryFileFailed."""
         if is_journal:
-            return UnlockedFile(_Journal(partial(self._open, self._require_journal_room)), None)
-        return UnlockedFile(self._open(self._require_room), None)
+            return UnlockedFile(
+                _StatementJournal(partial(self._open, self._require_journal_space)), None
+            )
+        return UnlockedFile(self._open(self._require_space), None)
 
-    def _open(self, require_room: Callable[[int], None] | None) -> DiskFile:
+    def _open(self, require_space: Callable[[int], None] | None) -> DiskFile:
         serial = next(_serial)
         path = f"{self._directory}/sqlite-{serial}"
         try:
@@ -73,10 +75,10 @@ class TemporaryFiles:
         except OSError as error:
             raise _failure(error) from error
         self._sizes[serial] = 0
-        return _File(self, serial, file, require_room)
+        return _AccountedFile(self, serial, file, require_space)
 
-    def grow(
-        self, serial: int, size_bytes: int, require_room: Callable[[int], None] | None
+    def reserve_growth(
+        self, serial: int, size_bytes: int, require_space: Callable[[int], None] | None
     ) -> None:
         """Check and record that a file grows to ``size_bytes``.
 
@@ -87,16 +89,20 @@ class TemporaryFiles:
             return
         total_bytes = sum(self._sizes.copy().values())
         grown_bytes = total_bytes + size_bytes - before_bytes
-        if grown_bytes > TEMPORARY_BYTES_MAX:
+        if grown_bytes > MAX_TEMPORARY_BYTES:
             raise TemporaryFileFailed(
                 "the statement needs too much room on the disk: the temporary files of one "
-                f"database can have {TEMPORARY_BYTES_MAX >> 20} MiB. Add an index, or sort less"
+                f"database can have {MAX_TEMPORARY_BYTES >> 20} MiB. Add an index, or sort less"
             )
-        if require_room and grown_bytes // _CHECKED_BYTES != total_bytes // _CHECKED_BYTES:
-            require_room(size_bytes - before_bytes + _CHECKED_BYTES)
+        if (
+            require_space
+            and grown_bytes // _SPACE_CHECK_INTERVAL_BYTES
+            != total_bytes // _SPACE_CHECK_INTERVAL_BYTES
+        ):
+            require_space(size_bytes - before_bytes + _SPACE_CHECK_INTERVAL_BYTES)
         self._sizes[serial] = size_bytes
 
-    def forget(self, serial: int) -> None:
+    def release_file(self, serial: int) -> None:
         """Stop counting the size of a file that was closed."""
         del self._sizes[serial]
 
@@ -107,7 +113,7 @@ def _failure(error: OSError) -> TemporaryFileFailed:
     )
 
 
-class _File:
+class _AccountedFile:
     """A ``DiskFile`` that counts against the limits, and raises SQLite's errors."""
 
     def __init__(
@@ -115,10 +121,10 @@ class _File:
         owner: TemporaryFiles,
         serial: int,
         file: DiskFile,
-        require_room: Callable[[int], None] | None,
+        require_space: Callable[[int], None] | None,
     ) -> None:
         self._owner, self._serial, self._file = owner, serial, file
-        self._require_room = require_room
+        self._require_space = require_space
 
     def pread(self, length: int, offset: int) -> bytes:
         try:
@@ -129,7 +135,7 @@ class _File:
     def pwrite(self, data: bytes, offset: int) -> None:
         renew_slice()  # a sorter can work for seconds between two progress reports
         try:
-            self._owner.grow(self._serial, offset + len(data), self._require_room)
+            self._owner.reserve_growth(self._serial, offset + len(data), self._require_space)
             self._file.pwrite(data, offset)
         except OSError as error:
             raise _failure(error) from error
@@ -150,11 +156,11 @@ class _File:
             raise _failure(error) from error
 
     def close(self) -> None:
-        self._owner.forget(self._serial)
+        self._owner.release_file(self._serial)
         self._file.close()
 
 
-class _Journal:
+class _StatementJournal:
     """A statement journal that stays in memory while short, so deletes work on a full disk."""
 
     def __init__(self, open_file: Callable[[], DiskFile]) -> None:
@@ -202,14 +208,14 @@ class _Journal:
             self._file.close()
 
 
-class DatabaseVFS(NodeVFS):
+class DatabaseVFS(VirtualWalVFS):
     """A ``VirtualWalVFS`` that creates temporary files through ``TemporaryFiles``, if given."""
 
     def __init__(
         self,
         wal: VirtualWal,
         open_main_file: MainFileOpener,
-        sums: PageSums,
+        sums: PageChecksums,
         temporary: TemporaryFiles | None,
     ) -> None:
         super().__init__(wal, open_main_file, sums)

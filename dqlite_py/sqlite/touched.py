@@ -13,15 +13,17 @@ import apsw
 
 from dqlite_py.sqlite.costs import CostlyCalls
 
-Tables: TypeAlias = frozenset[str] | None
+TableSet: TypeAlias = frozenset[str] | None
 """A set of lower-case table names, or None for all tables."""
 
-NONE: Final[frozenset[str]] = frozenset()
-SCHEMA: Final = "sqlite_schema"
-KEPT_MAX: Final = 256  # more than apsw caches; SQLite does not authorize a cached statement again
-_SCHEMAS: Final = ("sqlite_master", SCHEMA)
+NO_TABLES: Final[frozenset[str]] = frozenset()
+SCHEMA_TABLE: Final = "sqlite_schema"
+MAX_CACHED_STATEMENTS: Final = (
+    256  # more than apsw caches; SQLite does not authorize a cached statement again
+)
+_SCHEMAS: Final = ("sqlite_master", SCHEMA_TABLE)
 _WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
-_NOTHING: Final = (
+_NO_TABLE_ACCESS: Final = (
     apsw.SQLITE_SELECT,
     apsw.SQLITE_FUNCTION,
     apsw.SQLITE_RECURSIVE,
@@ -35,90 +37,92 @@ _GROWS_SCHEMA: Final = (
     apsw.SQLITE_CREATE_VTABLE,
 )
 _CHECKS: Final = ("integrity_check", "quick_check", "foreign_key_check")  # pragmas, or their tables
-_OF_SCHEMA: Final = (  # pragmas that read only the schema
+_SCHEMA_PRAGMAS: Final = (  # pragmas that read only the schema
     "foreign_key_list", "index_info", "index_list", "index_xinfo",
     "table_info", "table_list", "table_xinfo",
 )  # fmt: skip
 
 
-def joined(first: Tables, second: Tables) -> Tables:
+def union_tables(first: TableSet, second: TableSet) -> TableSet:
     """Return the union of two table sets, where None means all tables."""
     return None if first is None or second is None else first | second
 
 
-def overlap(first: Tables, second: Tables) -> bool:
+def tables_overlap(first: TableSet, second: TableSet) -> bool:
     """Return whether two table sets may have a table in common, where None means all tables."""
     if first is None:
         return second is None or bool(second)
     return bool(first) if second is None else not first.isdisjoint(second)
 
 
-class Touched:
+class TableAccess:
     """The tables that one statement may read and write, collected while SQLite compiles it."""
 
     __slots__ = (
-        "_asked",
+        "_has_records",
         "changes_schema",
         "costly_calls",
         "evaluates_any_table",
         "is_analyzed",
+        "is_final",
         "is_savepoint",
-        "is_settled",
-        "names",
         "needs_leader",
-        "reads",
+        "object_names",
+        "read_tables",
         "schema_token",
-        "writes",
+        "written_tables",
     )
 
     def __init__(self) -> None:
-        self.reads: Tables = NONE
-        self.writes: Tables = NONE
+        self.read_tables: TableSet = NO_TABLES
+        self.written_tables: TableSet = NO_TABLES
         self.needs_leader = False  # it uses an index that another SQLite version has built
-        self._asked = self.is_settled = False
+        self._has_records = self.is_final = False
         self.is_savepoint = False  # it creates, releases or rolls back to a savepoint
         self.changes_schema = False
         # The facts from which ``connection_limits`` derives the statement's limits.
-        self.names: set[str] = set()  # tables, views and triggers, in lower case
+        self.object_names: set[str] = set()  # tables, views and triggers, in lower case
         self.evaluates_any_table = False  # it may compute indexes or columns of unnamed tables
         self.costly_calls: CostlyCalls | None = None
         self.is_analyzed = False  # ``costly_calls`` is known
         self.schema_token: int | None = None  # of the schema for which ``names`` is complete
 
-    def note(self, operation: int, first: str, second: str = "", source: str | None = None) -> None:
+    def record(
+        self, operation: int, first: str, second: str = "", source: str | None = None
+    ) -> None:
         """Record one authorizer call. See sqlite3_set_authorizer for the arguments."""
-        self._asked, self.is_settled = True, False
+        self._has_records, self.is_final = True, False
         name = first.lower()
-        self.names.add(second.lower() if operation in _TABLE_IS_SECOND else name)
+        self.object_names.add(second.lower() if operation in _TABLE_IS_SECOND else name)
         if source:
-            self.names.add(source.lower())
+            self.object_names.add(source.lower())
         if operation in _GROWS_SCHEMA:
             self.changes_schema = True
         elif operation == apsw.SQLITE_REINDEX or name.endswith(_CHECKS):
             self.evaluates_any_table = True
         if operation == apsw.SQLITE_READ:
-            self.reads = joined(self.reads, _read(name))
+            self.read_tables = union_tables(self.read_tables, _read(name))
         elif operation in _WRITES:
-            self.writes = joined(self.writes, _written(name))
-        elif operation == apsw.SQLITE_PRAGMA and name in _OF_SCHEMA:
-            self.reads = joined(self.reads, frozenset((SCHEMA,)))
+            self.written_tables = union_tables(self.written_tables, _written(name))
+        elif operation == apsw.SQLITE_PRAGMA and name in _SCHEMA_PRAGMAS:
+            self.read_tables = union_tables(self.read_tables, frozenset((SCHEMA_TABLE,)))
         elif operation == apsw.SQLITE_SAVEPOINT:
             self.is_savepoint = True
-        elif operation not in _NOTHING:
-            self.reads = self.writes = None
+        elif operation not in _NO_TABLE_ACCESS:
+            self.read_tables = self.written_tables = None
 
-    def settle(self, *, has_virtual: bool) -> None:
+    def finalize(self, *, has_virtual_tables: bool) -> None:
         """Complete the sets once the statement runs. With virtual tables, they mean all tables."""
-        if has_virtual or not self._asked:
-            self.reads = self.writes = None
-        self.is_settled = True
+        if has_virtual_tables or not self._has_records:
+            self.read_tables = self.written_tables = None
+        self.is_final = True
 
 
-def _written(name: str) -> Tables:
+def _written(name: str) -> TableSet:
     return None if name.startswith("sqlite_") else frozenset((name,))
 
 
-def _read(name: str) -> Tables:
-    if name in _SCHEMAS or name.removeprefix("pragma_") in _OF_SCHEMA:
-        return frozenset((SCHEMA,))
+def _read(name: str) -> TableSet:
+    if name in _SCHEMAS or name.removeprefix("pragma_") in _SCHEMA_PRAGMAS:
+        return frozenset((SCHEMA_TABLE,))
     return None if name.startswith(("sqlite_", "pragma_")) else frozenset((name,))

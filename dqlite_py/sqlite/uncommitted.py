@@ -11,23 +11,25 @@ from weakref import ref
 
 from dqlite_py.vfs.wal import VirtualWal
 
-MAX_BYTES = 24 << 20
+MAX_UNCOMMITTED_BYTES = 24 << 20
 
 # Each writer thread changes only its own entry. An entry is removed when its WAL is collected.
-_HELD_BYTES: Final[dict[ref[VirtualWal], int]] = {}
+_USED_BYTES: Final[dict[ref[VirtualWal], int]] = {}
 
 
-def count(wal: VirtualWal, first: int, end: int) -> None:
+def account_frames(wal: VirtualWal, first: int, end: int) -> None:
     """Count an open transaction's frames [first, end) against the limit. Writer thread only."""
-    _HELD_BYTES[ref(wal, _drop)] = max(0, min(end, wal.memory_limit) - first) * wal.frame_bytes
-    if sum(_HELD_BYTES.copy().values()) > MAX_BYTES:
-        wal.memory_limit = min(wal.memory_limit, end)
+    _USED_BYTES[ref(wal, _drop)] = (
+        max(0, min(end, wal.memory_frame_limit) - first) * wal.frame_bytes
+    )
+    if sum(_USED_BYTES.copy().values()) > MAX_UNCOMMITTED_BYTES:
+        wal.memory_frame_limit = min(wal.memory_frame_limit, end)
 
 
-def forget(wal: VirtualWal) -> None:
+def release_frames(wal: VirtualWal) -> None:
     """Stop counting the frames of a transaction that has ended. Writer thread only."""
     _drop(ref(wal))
 
 
 def _drop(key: ref[VirtualWal]) -> None:
-    _HELD_BYTES.pop(key, None)
+    _USED_BYTES.pop(key, None)

@@ -6,13 +6,15 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from dqlite_py.pb.admin_pb2 import BackupDestination, DescribeResponse
-from dqlite_py.status.wording import duration_of
+from dqlite_py.status.wording import format_duration
 from dqlite_py.system.escaping import printable
 
-CHECK_ACCESS: Final = "check that the destination is reachable, writable and not full"
-CHECK_STALL: Final = "check that the destination responds and that the cluster has a leader"
-CHECK_DELETE: Final = "check that the server may list, read and delete files there"
-DETAILS: Final = "the server's log, or `dqlite-py status` as the cluster's root user, has details"
+ACCESS_REMEDY: Final = "check that the destination is reachable, writable and not full"
+STALL_REMEDY: Final = "check that the destination responds and that the cluster has a leader"
+DELETE_REMEDY: Final = "check that the server may list, read and delete files there"
+REDACTED_DETAILS_HINT: Final = (
+    "the server's log, or `dqlite-py status` as the cluster's root user, has details"
+)
 
 
 class _Problem(NamedTuple):
@@ -36,7 +38,9 @@ def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator
     for summary, shared in reports.items():
         names, problems, delays_s = zip(*shared, strict=True)
         first = problems[0]
-        delay = f" ({first.delay_label} {duration_of(max(delays_s))})" if first.delay_label else ""
+        delay = (
+            f" ({first.delay_label} {format_duration(max(delays_s))})" if first.delay_label else ""
+        )
         reason = printable(first.reason)
         if any(problem.reason != first.reason for problem in problems):
             reason += f" (on {names[0]})"
@@ -49,7 +53,12 @@ def _problems(described: DescribeResponse) -> Iterator[tuple[_Problem, float]]:
             if destination.place:
                 yield problem, delay_s
             else:  # redacted for this caller
-                yield problem._replace(reason="", remedy=f"{problem.remedy}; {DETAILS}"), delay_s
+                yield (
+                    problem._replace(
+                        reason="", remedy=f"{problem.remedy}; {REDACTED_DETAILS_HINT}"
+                    ),
+                    delay_s,
+                )
     if described.backup_clock_error:
         summary = "changes get no reliable commit time, so a rewind to these times will be refused"
         remedy = "synchronize the clocks of all members with NTP"
@@ -60,17 +69,17 @@ def _of_destination(destination: BackupDestination) -> Iterator[tuple[_Problem, 
     place = printable(destination.place or f"the destination of `--{destination.setting}`")
     if destination.snapshot_error:
         summary = f"snapshots to {place} are failing"
-        yield _Problem(summary, CHECK_ACCESS, destination.snapshot_error), 0
+        yield _Problem(summary, ACCESS_REMEDY, destination.snapshot_error), 0
     elif destination.snapshot_overdue:
         summary = f"a snapshot to {place} is overdue"
-        yield _Problem(summary, CHECK_STALL, delay_label="by"), destination.snapshot_delay_s
+        yield _Problem(summary, STALL_REMEDY, delay_label="by"), destination.snapshot_delay_s
     if destination.archive_error:
         summary = f"archiving changes to {place} is failing"
-        problem = _Problem(summary, CHECK_ACCESS, destination.archive_error, "lag")
+        problem = _Problem(summary, ACCESS_REMEDY, destination.archive_error, "lag")
         yield problem, destination.archive_lag_s
     elif destination.archive_overdue:
         summary = f"archiving changes to {place} has stalled"
-        yield _Problem(summary, CHECK_STALL, delay_label="lag"), destination.archive_lag_s
+        yield _Problem(summary, STALL_REMEDY, delay_label="lag"), destination.archive_lag_s
     if destination.retention_error:
         summary = f"old backups in {place} cannot be deleted"
-        yield _Problem(summary, CHECK_DELETE, destination.retention_error), 0
+        yield _Problem(summary, DELETE_REMEDY, destination.retention_error), 0

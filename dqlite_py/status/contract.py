@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from dqlite_py.api.calls import Calls
-from dqlite_py.api.routes import Call, Route
-from dqlite_py.metrics.registry import Metrics
+from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.routes import CallContext, Route
+from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.records import dataclass
 from dqlite_py.replica.replica import Replica
 
-PAGE: Final = "/"
-ALIAS: Final = "/status"
-BELOW: Final = "/status/"
-REPORT: Final = "status.report"
+STATUS_PAGE_PATH: Final = "/"
+STATUS_PAGE_ALIAS: Final = "/status"
+STATUS_PATH_PREFIX: Final = "/status/"
+REPORT_PEER_CALL: Final = "status.report"
 
-Handlers = Mapping[str, Callable[[Any, Call], Awaitable[Any]]]
+HandlersByPath = Mapping[str, Callable[[Any, CallContext], Awaitable[Any]]]
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class StatusDependencies:
     """The server components that the status page reads from."""
 
     replica: Replica
-    metrics: Metrics
-    own: Handlers  # for this member's own report
+    metrics: MetricsRegistry
+    unguarded_handlers: HandlersByPath  # for this member's own report
     routes: Mapping[str, Route]  # behind the access gate, for the data browser
-    calls: Calls
+    dispatcher: CallDispatcher

@@ -6,16 +6,16 @@ from collections.abc import Iterable
 from typing import Final
 
 from dqlite_py.pb.admin_pb2 import DescribeResponse, DiskSpace
-from dqlite_py.status.wording import size_of
+from dqlite_py.status.wording import format_size
 
-REMEDY: Final = "free space on that disk, or delete data (see docs/disk-space.md)"
+LOW_DISK_REMEDY: Final = "free space on that disk, or delete data (see docs/disk-space.md)"
 # A disk is low below this multiple of its SQL floor. The alert DiskNearlyFull uses the same.
-LOW_FACTOR: Final = 2
+LOW_DISK_FACTOR: Final = 2
 # Writes stop a little above a floor, because the next one would cross it.
 _FULL_FACTOR: Final = 1.125
 
 
-def known_disks(servers: Iterable[tuple[int, DescribeResponse]]) -> dict[int, DiskSpace]:
+def disk_space_by_member(servers: Iterable[tuple[int, DescribeResponse]]) -> dict[int, DiskSpace]:
     """Return each member's disk space, preferring its own report to another server's."""
     disks: dict[int, DiskSpace] = {}
     for server_id, described in servers:
@@ -25,24 +25,24 @@ def known_disks(servers: Iterable[tuple[int, DescribeResponse]]) -> dict[int, Di
     return disks
 
 
-def is_low(disk: DiskSpace) -> bool:
+def is_low_on_space(disk: DiskSpace) -> bool:
     """Return whether a disk is so low on space that an operator should be warned."""
-    return disk.available_bytes < LOW_FACTOR * disk.sql_floor_bytes
+    return disk.available_bytes < LOW_DISK_FACTOR * disk.sql_floor_bytes
 
 
-def refuses_keys(disk: DiskSpace) -> bool:
+def is_too_full_for_puts(disk: DiskSpace) -> bool:
     """Return whether a disk is full enough to explain its member's NOSPACE alarm."""
     return disk.available_bytes < _FULL_FACTOR * disk.keys_floor_bytes
 
 
 def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool) -> str:
     """Return the finding about a disk that is low on space, with its effect and remedy."""
-    state = f"nearly full, and SQL writes stop at {size_of(disk.sql_floor_bytes)}"
+    state = f"nearly full, and SQL writes stop at {format_size(disk.sql_floor_bytes)}"
     if is_learner:
         state = "nearly full, and this learner will fall behind"
-    elif refuses_keys(disk):
+    elif is_too_full_for_puts(disk):
         state = "full, so SQL writes and puts are refused"
     elif disk.available_bytes < _FULL_FACTOR * disk.sql_floor_bytes:
         state = "full, so SQL databases cannot grow"
-    available = size_of(max(0, disk.available_bytes))
-    return f"the disk of {name} ({available} available) is {state}: {REMEDY}"
+    available = format_size(max(0, disk.available_bytes))
+    return f"the disk of {name} ({available} available) is {state}: {LOW_DISK_REMEDY}"

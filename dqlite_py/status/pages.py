@@ -9,31 +9,50 @@ from importlib.resources import files
 from typing import Any, Final
 from urllib.parse import parse_qs
 
-from dqlite_py.api.gateway import HTTP_STATUS
-from dqlite_py.api.web import JSON, PAGE_BODY_BYTES, Answer, refusal, send
-from dqlite_py.api.web_callers import WebCallers
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
+from dqlite_py.api.web import (
+    JSON_CONTENT_TYPE,
+    MAX_PAGE_BODY_BYTES,
+    PageResponse,
+    error_page,
+    send_page,
+)
+from dqlite_py.api.web_callers import HttpAuthenticator
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.status.browser import Browser
-from dqlite_py.status.contract import ALIAS, BELOW, PAGE, Parts
-from dqlite_py.status.logins import Logins
-from dqlite_py.status.overview import Overview
+from dqlite_py.status.browser import DataBrowser
+from dqlite_py.status.contract import (
+    STATUS_PAGE_ALIAS,
+    STATUS_PAGE_PATH,
+    STATUS_PATH_PREFIX,
+    StatusDependencies,
+)
+from dqlite_py.status.logins import StatusPageLogins
+from dqlite_py.status.overview import OverviewCollector
 
-TYPES: Final = {
+CONTENT_TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "css": "text/css; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
-FILES: Final = ("data.html", "style.css", "dom.js", "plot.js", "status.js", "data.js", "icon.svg")
+STATIC_FILES: Final = (
+    "data.html",
+    "style.css",
+    "dom.js",
+    "plot.js",
+    "status.js",
+    "data.js",
+    "icon.svg",
+)
 # Allows only this server's files: no inline script or style, no forms, and no framing by other
 # sites.
-POLICY: Final = (
+CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-HEADERS: Final = (
-    ("content-security-policy", POLICY),
+SECURITY_HEADERS: Final = (
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "no-referrer"),
     ("cross-origin-resource-policy", "same-origin"),
@@ -44,78 +63,90 @@ HEADERS: Final = (
 class StatusPages:
     """Serves the paths of the status page. Keys and rows require a login."""
 
-    def __init__(self, parts: Parts, logins: Logins, callers: WebCallers) -> None:
-        self._overview = Overview(parts.replica, detailed=False)  # the overview needs no login
-        self._callers = callers
+    def __init__(
+        self,
+        dependencies: StatusDependencies,
+        logins: StatusPageLogins,
+        authenticator: HttpAuthenticator,
+    ) -> None:
+        self._overview = OverviewCollector(
+            dependencies.replica, detailed=False
+        )  # the overview needs no login
+        self._authenticator = authenticator
         self._logins = logins
-        self._browser = Browser(parts)
+        self._browser = DataBrowser(dependencies)
         self._pages = {
-            PAGE: "index.html",
-            ALIAS: "index.html",
-            **{f"{BELOW}{name}": name for name in FILES},
+            STATUS_PAGE_PATH: "index.html",
+            STATUS_PAGE_ALIAS: "index.html",
+            **{f"{STATUS_PATH_PREFIX}{name}": name for name in STATIC_FILES},
         }
 
-    async def answer(self, request: WebRequest, response: WebResponse) -> None:
+    async def handle_request(self, request: WebRequest, response: WebResponse) -> None:
         """Serve one request for the status page or a path below it."""
-        body = await request.read(PAGE_BODY_BYTES)
+        body = await request.read(MAX_PAGE_BODY_BYTES)
         path = request.path
-        if path == f"{BELOW}login":
-            answer = await self._login(request, body)
+        if path == f"{STATUS_PATH_PREFIX}login":
+            page = await self._login(request, body)
         elif request.method not in {"GET", "HEAD"}:
-            answer = refusal(405, "Method Not Allowed", ("allow", "GET"))
+            page = error_page(405, "Method Not Allowed", ("allow", "GET"))
         elif path in self._pages:
-            answer = _file(self._pages[path])
-        elif path == f"{BELOW}now":
-            answer = await _told(lambda: self._now(request))
-        elif path.startswith(f"{BELOW}data/"):
-            answer = await self._data(request, path.removeprefix(f"{BELOW}data/"))
+            page = _file(self._pages[path])
+        elif path == f"{STATUS_PATH_PREFIX}now":
+            page = await _json_or_error(lambda: self._current_overview(request))
+        elif path.startswith(f"{STATUS_PATH_PREFIX}data/"):
+            page = await self._data(request, path.removeprefix(f"{STATUS_PATH_PREFIX}data/"))
         else:
-            answer = refusal(404, "404 page not found")
-        await send(response, answer)
+            page = error_page(404, "404 page not found")
+        await send_page(response, page)
 
-    async def _now(self, request: WebRequest) -> Any:
-        self._callers.refuse_foreign(request)  # other sites must not read member names
-        return await self._overview.look()
+    async def _current_overview(self, request: WebRequest) -> Any:
+        self._authenticator.reject_cross_origin(request)  # other sites must not read member names
+        return await self._overview.collect()
 
-    async def _login(self, request: WebRequest, body: bytes) -> Answer:
+    async def _login(self, request: WebRequest, body: bytes) -> PageResponse:
         if request.method == "GET":
-            return _json(self._logins.wanted(request))
-        if request.method != "POST" or request.headers.get("content-type") != JSON:
-            return refusal(405, "a login is a POST of JSON", ("allow", "GET, POST"))
-        return await _told(lambda: self._logins.log_in(request, body))
+            return _json(self._logins.login_requirements(request))
+        if request.method != "POST" or request.headers.get("content-type") != JSON_CONTENT_TYPE:
+            return error_page(405, "a login is a POST of JSON", ("allow", "GET, POST"))
+        return await _json_or_error(lambda: self._logins.log_in(request, body))
 
-    async def _data(self, request: WebRequest, what: str) -> Answer:
+    async def _data(self, request: WebRequest, what: str) -> PageResponse:
         reads: Mapping[str, Callable[..., Awaitable[Any]]] = {
-            "databases": self._browser.databases,
-            "tables": self._browser.tables,
-            "rows": self._browser.rows,
-            "keys": self._browser.keys,
-            "value": self._browser.value,
+            "databases": self._browser.list_databases,
+            "tables": self._browser.list_tables,
+            "rows": self._browser.list_rows,
+            "keys": self._browser.list_keys,
+            "value": self._browser.get_value,
         }
         if what not in reads:
-            return refusal(404, "404 page not found")
-        asked = {name: values[-1] for name, values in parse_qs(request.query).items()}
+            return error_page(404, "404 page not found")
+        params = {name: values[-1] for name, values in parse_qs(request.query).items()}
 
         async def read() -> Any:
-            return await reads[what](self._logins.call(request), asked)
+            return await reads[what](self._logins.make_call(request), params)
 
-        return await _told(read)
+        return await _json_or_error(read)
 
 
-async def _told(work: Callable[[], Awaitable[Any]]) -> Answer:
+async def _json_or_error(work: Callable[[], Awaitable[Any]]) -> PageResponse:
     """Return the result of ``work`` as a JSON response, or a JSON error if it raises Refused."""
     try:
         return _json(await work())
-    except Refused as refused:
-        status = HTTP_STATUS.get(refused.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    except GrpcError as refused:
+        status = HTTP_STATUS_BY_CODE.get(refused.code, HTTPStatus.INTERNAL_SERVER_ERROR)
         return _json({"error": refused.text}, status)
 
 
-def _json(found: Any, status: int = 200) -> Answer:
-    return Answer(json.dumps(found, separators=(",", ":")).encode(), status, JSON, HEADERS)
+def _json(value: Any, status: int = 200) -> PageResponse:
+    return PageResponse(
+        json.dumps(value, separators=(",", ":")).encode(),
+        status,
+        JSON_CONTENT_TYPE,
+        SECURITY_HEADERS,
+    )
 
 
-def _file(name: str) -> Answer:
+def _file(name: str) -> PageResponse:
     data = files("dqlite_py.status").joinpath("web", name).read_bytes()
-    kind = TYPES[name.rpartition(".")[2]]
-    return Answer(data, 200, kind, HEADERS)
+    kind = CONTENT_TYPES[name.rpartition(".")[2]]
+    return PageResponse(data, 200, kind, SECURITY_HEADERS)

@@ -8,16 +8,16 @@ from typing import Final
 
 import msgpack
 
-from dqlite_py.http.grpc.service import Call
-from dqlite_py.metrics.registry import Metrics
+from dqlite_py.http.grpc.service import CallContext
+from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.records import dataclass
-from dqlite_py.status.contract import Handlers
-from dqlite_py.status.findings import Answer
-from dqlite_py.status.samples import SERIES, Samples
+from dqlite_py.status.contract import HandlersByPath
+from dqlite_py.status.findings import ServerReport
+from dqlite_py.status.samples import SAMPLED_SERIES, MetricHistory
 
 # Metrics that are reported with their current value only, without a history.
-MORE: Final[Mapping[str, str]] = {
+CURRENT_ONLY_SERIES: Final[Mapping[str, str]] = {
     "watchers_behind": "etcd_debugging_mvcc_slow_watcher_total",
     "databases": "dqlite_databases",
     "snapshot_bytes": "dqlite_snapshot_last_size_bytes",
@@ -27,48 +27,56 @@ MORE: Final[Mapping[str, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class MemberReport:
     """One member's status and current metrics, with its last hour of samples."""
 
-    answer: Answer
-    now: Mapping[str, float | None]  # keyed like ``SAMPLED_SERIES`` and ``CURRENT_ONLY_SERIES``
-    hour: Mapping[str, list[float | None]]  # see ``MetricHistory.last_hour``
-    newest: int  # the number of the latest sample
+    server: ServerReport
+    current: Mapping[str, float | None]  # keyed like ``SAMPLED_SERIES`` and ``CURRENT_ONLY_SERIES``
+    history: Mapping[str, list[float | None]]  # see ``MetricHistory.last_hour``
+    newest_sample: int  # the number of the latest sample
     wall_s: float  # Unix time on that member's clock
 
 
-async def tell(own: Handlers, metrics: Metrics, samples: Samples) -> bytes:
+async def encode_report(
+    handlers: HandlersByPath, metrics: MetricsRegistry, samples: MetricHistory
+) -> bytes:
     """Return this member's report as msgpack.
 
     ``handlers`` are its own handlers, without the access gate.
     """
-    status = await own["/etcdserverpb.Maintenance/Status"](rpc_pb2.StatusRequest(), Call())
-    listed = await own["/etcdserverpb.Cluster/MemberList"](rpc_pb2.MemberListRequest(), Call())
-    described = await own["/dqlite.v1.Admin/Describe"](admin_pb2.DescribeRequest(), Call())
-    told = (*SERIES.items(), *MORE.items())
+    status = await handlers["/etcdserverpb.Maintenance/Status"](
+        rpc_pb2.StatusRequest(), CallContext()
+    )
+    listed = await handlers["/etcdserverpb.Cluster/MemberList"](
+        rpc_pb2.MemberListRequest(), CallContext()
+    )
+    described = await handlers["/dqlite.v1.Admin/Describe"](
+        admin_pb2.DescribeRequest(), CallContext()
+    )
+    series_by_name = (*SAMPLED_SERIES.items(), *CURRENT_ONLY_SERIES.items())
     packed: bytes = msgpack.packb(
         {
             "status": status.SerializeToString(),
             "members": listed.SerializeToString(),
             "described": described.SerializeToString(),
-            "now": {name: metrics.number(series) for name, series in told},
-            "hour": samples.hour(),
-            "newest": samples.newest,
+            "now": {name: metrics.current_value(series) for name, series in series_by_name},
+            "hour": samples.last_hour(),
+            "newest": samples.newest_sample,
             "wall_s": time.time(),
         }
     )
     return packed
 
 
-def read(packed: bytes, place: str) -> Report:
+def decode_report(packed: bytes, address: str) -> MemberReport:
     """Decode the report of the member that serves clients at ``address``."""
-    told = msgpack.unpackb(packed)
-    answer = Answer(
-        place,
-        rpc_pb2.StatusResponse.FromString(told["status"]),
-        tuple(rpc_pb2.MemberListResponse.FromString(told["members"]).members),
-        is_earlier=False,
-        described=admin_pb2.DescribeResponse.FromString(told["described"]),
+    fields = msgpack.unpackb(packed)
+    server = ServerReport(
+        address,
+        rpc_pb2.StatusResponse.FromString(fields["status"]),
+        tuple(rpc_pb2.MemberListResponse.FromString(fields["members"]).members),
+        lacks_describe=False,
+        description=admin_pb2.DescribeResponse.FromString(fields["described"]),
         certificate=None,
     )
-    return Report(answer, told["now"], told["hour"], told["newest"], told["wall_s"])
+    return MemberReport(server, fields["now"], fields["hour"], fields["newest"], fields["wall_s"])

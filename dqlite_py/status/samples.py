@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 from math import isnan, nan
 from typing import Final
 
-from dqlite_py.metrics.registry import Metrics
+from dqlite_py.metrics.registry import MetricsRegistry
 
-INTERVAL_S: Final = 15
-KEPT: Final = 240  # one hour, at 8 bytes per sample
+SAMPLE_INTERVAL_S: Final = 15
+RETAINED_SAMPLES: Final = 240  # one hour, at 8 bytes per sample
 
 # The sampled values, and the metric that each is read from.
-SERIES: Final[Mapping[str, str]] = {
+SAMPLED_SERIES: Final[Mapping[str, str]] = {
     "applied": "etcd_server_proposals_applied_total",
     "leads": "etcd_server_is_leader",
     "size_bytes": "etcd_mvcc_db_total_size_in_bytes",
@@ -35,46 +35,50 @@ SERIES: Final[Mapping[str, str]] = {
 }
 
 
-class Samples:
+class MetricHistory:
     """Ring buffers with the last hour of selected metrics. Use only on the event loop.
 
     ``wall_s`` returns the Unix time in seconds.
     """
 
-    def __init__(self, metrics: Metrics, wall_s: Callable[[], float] = time.time) -> None:
+    def __init__(self, metrics: MetricsRegistry, wall_s: Callable[[], float] = time.time) -> None:
         self._metrics = metrics
         self._wall_s = wall_s
-        self._rings = {name: array("d", [nan]) * KEPT for name in SERIES}
-        self.newest = 0  # counted in intervals since 1970
+        self._rings = {name: array("d", [nan]) * RETAINED_SAMPLES for name in SAMPLED_SERIES}
+        self.newest_sample = 0  # counted in intervals since 1970
 
     async def run(self) -> None:
         """Take a sample at every multiple of the interval, until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL_S - self._wall_s() % INTERVAL_S)
-            self.take()
+            await asyncio.sleep(SAMPLE_INTERVAL_S - self._wall_s() % SAMPLE_INTERVAL_S)
+            self.take_sample()
 
-    def take(self) -> None:
+    def take_sample(self) -> None:
         """Record the current value of each metric, and mark skipped intervals as unknown."""
-        number = round(self._wall_s() / INTERVAL_S)
+        number = round(self._wall_s() / SAMPLE_INTERVAL_S)
         # If the clock was set back, the history restarts.
-        skipped = number - self.newest if 0 <= number - self.newest < KEPT else KEPT
+        skipped = (
+            number - self.newest_sample
+            if 0 <= number - self.newest_sample < RETAINED_SAMPLES
+            else RETAINED_SAMPLES
+        )
         for name, ring in self._rings.items():
-            for one in range(number - skipped + 1, number):
-                ring[one % KEPT] = nan
-            value = self._metrics.number(SERIES[name])
-            ring[number % KEPT] = nan if value is None else value
-        self.newest = number
+            for skipped_number in range(number - skipped + 1, number):
+                ring[skipped_number % RETAINED_SAMPLES] = nan
+            value = self._metrics.current_value(SAMPLED_SERIES[name])
+            ring[number % RETAINED_SAMPLES] = nan if value is None else value
+        self.newest_sample = number
 
-    def hour(self) -> dict[str, list[float | None]]:
+    def last_hour(self) -> dict[str, list[float | None]]:
         """Return each metric's samples, oldest first, ending at ``newest_sample``.
 
         Unknown samples are None.
         """
-        at = (self.newest + 1) % KEPT
-        return {name: [*map(_told, ring[at:] + ring[:at])] for name, ring in self._rings.items()}
+        at = (self.newest_sample + 1) % RETAINED_SAMPLES
+        return {name: [*map(_to_wire, ring[at:] + ring[:at])] for name, ring in self._rings.items()}
 
 
-def _told(value: float) -> float | None:
+def _to_wire(value: float) -> float | None:
     """Convert a sample for msgpack: NaN to None, and whole numbers to shorter integers."""
     if isnan(value):
         return None

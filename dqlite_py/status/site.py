@@ -10,16 +10,22 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from dqlite_py.api.web import PathHandler
-from dqlite_py.api.web_callers import WebCallers
+from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.auth.service import AuthService
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.replica.replica import Replica
-from dqlite_py.status.contract import ALIAS, BELOW, PAGE, REPORT, Parts
-from dqlite_py.status.samples import Samples
+from dqlite_py.status.contract import (
+    REPORT_PEER_CALL,
+    STATUS_PAGE_ALIAS,
+    STATUS_PAGE_PATH,
+    STATUS_PATH_PREFIX,
+    StatusDependencies,
+)
+from dqlite_py.status.samples import MetricHistory
 
 if TYPE_CHECKING:
-    from dqlite_py.status.overview import Overview
+    from dqlite_py.status.overview import OverviewCollector
     from dqlite_py.status.pages import StatusPages
 
 
@@ -27,41 +33,51 @@ def lazy_overview(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]
     """Return a function that builds the cluster overview, with or without details for root."""
 
     @cache
-    def create(detailed: bool) -> Overview:
-        from dqlite_py.status.overview import Overview
+    def create(detailed: bool) -> OverviewCollector:
+        from dqlite_py.status.overview import OverviewCollector
 
-        return Overview(replica, detailed=detailed)
+        return OverviewCollector(replica, detailed=detailed)
 
-    return lambda detailed: create(detailed).look()
+    return lambda detailed: create(detailed).collect()
 
 
 class StatusSite(PathHandler):
     """Serves the status page and owns this member's metric history. Use only on the event loop."""
 
-    def __init__(self, parts: Parts, users: AuthService, callers: WebCallers, token: Token) -> None:
-        self._parts = parts
+    def __init__(
+        self,
+        dependencies: StatusDependencies,
+        users: AuthService,
+        authenticator: HttpAuthenticator,
+        token: ClusterToken,
+    ) -> None:
+        self._dependencies = dependencies
         self._users = users
-        self._callers = callers
+        self._authenticator = authenticator
         self._token = token
         self._pages: StatusPages | None = None
-        self.samples = Samples(parts.metrics)
-        parts.replica.register_call(REPORT, self._tell)
+        self.history = MetricHistory(dependencies.metrics)
+        dependencies.replica.register_call(REPORT_PEER_CALL, self._serve_report)
 
     def serves(self, path: str) -> bool:
         """Return whether ``path`` is the status page or below it."""
-        return path in {PAGE, ALIAS} or path.startswith(BELOW)
+        return path in {STATUS_PAGE_PATH, STATUS_PAGE_ALIAS} or path.startswith(STATUS_PATH_PREFIX)
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Serve one request, loading the page's modules on first use."""
         if self._pages is None:
-            from dqlite_py.status.logins import Logins
+            from dqlite_py.status.logins import StatusPageLogins
             from dqlite_py.status.pages import StatusPages
 
-            logins = Logins(self._parts, self._users.book, self._callers, self._token)
-            self._pages = StatusPages(self._parts, logins, self._callers)
-        await self._pages.answer(request, response)
+            logins = StatusPageLogins(
+                self._dependencies, self._users.cache, self._authenticator, self._token
+            )
+            self._pages = StatusPages(self._dependencies, logins, self._authenticator)
+        await self._pages.handle_request(request, response)
 
-    async def _tell(self, _payload: bytes) -> bytes:
+    async def _serve_report(self, _payload: bytes) -> bytes:
         from dqlite_py.status import report
 
-        return await report.tell(self._parts.own, self._parts.metrics, self.samples)
+        return await report.encode_report(
+            self._dependencies.unguarded_handlers, self._dependencies.metrics, self.history
+        )

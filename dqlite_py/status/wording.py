@@ -5,18 +5,18 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
-NOBODY_LISTENS: Final = "nothing listens there, so it is down or still starting"
-NO_CONNECTION: Final = "no connection"
-NO_SUCH_HOST: Final = "no such host"
-UNREACHED: Final = "the others can not reach it"
+CONNECTION_REFUSED_REASON: Final = "nothing listens there, so it is down or still starting"
+NO_CONNECTION_REASON: Final = "no connection"
+NO_SUCH_HOST_REASON: Final = "no such host"
+PEER_UNREACHABLE_REASON: Final = "the others can not reach it"
 
 
-def date_of(unix_s: int) -> str:
+def format_date(unix_s: int) -> str:
     """Format a Unix time as a UTC date, YYYY-MM-DD."""
     return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d}"
 
 
-def size_of(size_bytes: float) -> str:
+def format_size(size_bytes: float) -> str:
     """Format a size in binary units, such as ``12.3 MiB``."""
     size, unit = float(size_bytes), "B"
     for larger in ("KiB", "MiB", "GiB", "TiB"):
@@ -26,17 +26,17 @@ def size_of(size_bytes: float) -> str:
     return f"{size:.{0 if unit == 'B' or size >= 100 else 1}f} {unit}"
 
 
-def number_of(value: float) -> str:
+def format_count(value: float) -> str:
     """Round to an integer and format it with its digits in groups of three."""
     return f"{round(value):,}".replace(",", "\u202f")
 
 
-def measure_of(value: float) -> str:
+def format_measurement(value: float) -> str:
     """Format a value with two significant digits if it is below 100, else as an integer."""
-    return number_of(value) if value >= 100 or value == 0 else f"{value:.2g}"
+    return format_count(value) if value >= 100 or value == 0 else f"{value:.2g}"
 
 
-def duration_of(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration in the largest unit of which it has at least two, such as ``90 min``."""
     for unit, length_s in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length_s:

@@ -17,19 +17,19 @@ from dqlite_py.records import dataclass
 
 log = logging.getLogger("dqlite_py.audit")
 
-WINDOW_S: Final = 60.0
-ROUTINE_LINES: Final = 10  # per window, source and client address
-CHANGE_LINES: Final = 1000  # likewise, for successful administrative changes
+RATE_LIMIT_WINDOW_S: Final = 60.0
+MAX_ROUTINE_LINES: Final = 10  # per window, source and client address
+MAX_CHANGE_LINES: Final = 1000  # likewise, for successful administrative changes
 MAX_CLIENTS: Final = 16  # per window and source; further addresses share OVERFLOW_LABEL
 MAX_SOURCES: Final = 10_000  # per window; further users share OVERFLOW_LABEL
 MAX_FIELD_CHARS: Final = 200
-OTHER: Final = "(other)"
+OVERFLOW_LABEL: Final = "(other)"
 UNKNOWN_USER: Final = "(unknown)"  # replaces a nonexistent user name, which may be a password
 
-Value = str | int | bool
+AuditValue = str | int | bool
 
 
-class Outcome(StrEnum):
+class AuditOutcome(StrEnum):
     """How an audited operation ended."""
 
     OK = "ok"
@@ -38,8 +38,13 @@ class Outcome(StrEnum):
     UNKNOWN = "unknown"  # it timed out or was cancelled, and may have taken effect
 
 
-def write(
-    event: str, outcome: Outcome = Outcome.OK, *, user: str = "", client: str = "", **fields: Value
+def log_event(
+    event: str,
+    outcome: AuditOutcome = AuditOutcome.OK,
+    *,
+    user: str = "",
+    client: str = "",
+    **fields: AuditValue,
 ) -> None:
     """Log an event without a rate limit. Use `AuditLog` for events that a client can repeat.
 
@@ -48,10 +53,10 @@ def write(
     """
     head = {"event": event, "outcome": outcome.value, "user": user, "client": client}
     extra = {key: _shortened(value) for key, value in (head | fields).items()}
-    log.log(logging.INFO if outcome is Outcome.OK else logging.WARNING, "audit", extra=extra)
+    log.log(logging.INFO if outcome is AuditOutcome.OK else logging.WARNING, "audit", extra=extra)
 
 
-def _shortened(value: Value) -> Value:
+def _shortened(value: AuditValue) -> AuditValue:
     if isinstance(value, str) and len(value) > MAX_FIELD_CHARS:
         return value[:MAX_FIELD_CHARS] + "..."
     return value
@@ -74,26 +79,28 @@ class AuditLog:
     """
 
     def __init__(self) -> None:
-        self._window: dict[tuple[str, Outcome, str], dict[str, _Usage]] = {}
+        self._window: dict[tuple[str, AuditOutcome, str], dict[str, _Usage]] = {}
 
     def record(
         self,
         event: str,
-        outcome: Outcome = Outcome.OK,
+        outcome: AuditOutcome = AuditOutcome.OK,
         *,
         user: str = "",
         client: str = "",
         is_change: bool = False,
-        **fields: Value,
+        **fields: AuditValue,
     ) -> None:
         """Log an event like `log_event`, or only count it if it is over the rate limit.
 
         ``is_change`` marks an administrative change, which has a larger allowance if it succeeded.
         """
         usage = self._usage(event, outcome, user, client)
-        if usage.written < (CHANGE_LINES if is_change and outcome is Outcome.OK else ROUTINE_LINES):
+        if usage.written < (
+            MAX_CHANGE_LINES if is_change and outcome is AuditOutcome.OK else MAX_ROUTINE_LINES
+        ):
             usage.written += 1
-            write(event, outcome, user=user, client=client, **fields)
+            log_event(event, outcome, user=user, client=client, **fields)
         else:
             usage.suppressed[event] += 1
 
@@ -101,7 +108,7 @@ class AuditLog:
         """End a rate-limit window every ``RATE_LIMIT_WINDOW_S``, and when cancelled."""
         try:
             while True:
-                await asyncio.sleep(WINDOW_S)
+                await asyncio.sleep(RATE_LIMIT_WINDOW_S)
                 self.end_window()
         finally:
             self.end_window()
@@ -112,14 +119,14 @@ class AuditLog:
         for (user, outcome, _), clients in window.items():
             for client, usage in clients.items():
                 for event, count in usage.suppressed.items():
-                    write(event, outcome, user=user, client=client, suppressed=count)
+                    log_event(event, outcome, user=user, client=client, suppressed=count)
 
-    def _usage(self, event: str, outcome: Outcome, user: str, client: str) -> _Usage:
-        group = event if outcome is Outcome.OK or event == "login" else ""
+    def _usage(self, event: str, outcome: AuditOutcome, user: str, client: str) -> _Usage:
+        group = event if outcome is AuditOutcome.OK or event == "login" else ""
         source = user, outcome, group
         if source not in self._window and len(self._window) >= MAX_SOURCES:
-            source = OTHER, outcome, group
+            source = OVERFLOW_LABEL, outcome, group
         clients = self._window.setdefault(source, {})
         if client not in clients and len(clients) >= MAX_CLIENTS:
-            client = OTHER
+            client = OVERFLOW_LABEL
         return clients.get(client) or clients.setdefault(client, _Usage())

@@ -13,13 +13,13 @@ from typing import BinaryIO
 
 log = logging.getLogger(__name__)
 
-SLOW_S = 1.0
+SLOW_SYNC_S = 1.0
 """A sync that takes this long is logged, as in etcd, because slow syncs cause elections."""
 _ZEROS_BYTES = 64 << 10  # per write, where the file system cannot preallocate
 UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
 
-def _tell_slow(descriptor: int, took_s: float) -> None:
+def _log_slow_sync(descriptor: int, took_s: float) -> None:
     path = ""
     with suppress(OSError):  # without /proc, the warning just lacks the path
         path = os.readlink(f"/proc/self/fd/{descriptor}")
@@ -42,15 +42,15 @@ class OsFile:
         data = os.pread(self._descriptor, length, offset)
         if len(data) == length or not data:
             return data
-        pieces = [data]
+        chunks = [data]
         got = len(data)
         while got < length:
             data = os.pread(self._descriptor, length - got, offset + got)
             if not data:
                 break
-            pieces.append(data)
+            chunks.append(data)
             got += len(data)
-        return b"".join(pieces)
+        return b"".join(chunks)
 
     def pwrite(self, data: bytes, offset: int) -> None:
         """Write all of ``data`` at ``offset``; durable only after ``fdatasync``."""
@@ -63,8 +63,8 @@ class OsFile:
         began_s = time.monotonic()
         os.fdatasync(self._descriptor)
         took_s = time.monotonic() - began_s
-        if took_s >= SLOW_S:
-            _tell_slow(self._descriptor, took_s)
+        if took_s >= SLOW_SYNC_S:
+            _log_slow_sync(self._descriptor, took_s)
         if self.observe is not None:
             self.observe(took_s)
 
@@ -130,12 +130,12 @@ class OsDisk:
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
         # Importing shutil would add half a megabyte of compression modules to every server.
         with os.scandir(path) as listed:
-            found = list(listed)
-        for one in found:
-            if one.is_dir(follow_symlinks=False):
-                self.rmtree(one.path)
+            entries = list(listed)
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                self.rmtree(entry.path)
             else:
-                os.unlink(one.path)
+                os.unlink(entry.path)
         os.rmdir(path)
 
     def listdir(self, path: str) -> list[str]:
@@ -153,20 +153,20 @@ class OsDisk:
             began_s = time.monotonic()
             os.fsync(descriptor)
             took_s = time.monotonic() - began_s
-            if took_s >= SLOW_S:
-                _tell_slow(descriptor, took_s)
+            if took_s >= SLOW_SYNC_S:
+                _log_slow_sync(descriptor, took_s)
         finally:
             os.close(descriptor)
 
     def free_bytes(self, path: str) -> int:
         """Return the free space of the file system that holds ``path``, which must exist."""
-        found = os.statvfs(path)
-        return found.f_bavail * found.f_frsize
+        stats = os.statvfs(path)
+        return stats.f_bavail * stats.f_frsize
 
     def capacity_bytes(self, path: str) -> int:
         """Return the total size of the file system that holds ``path``, which must exist."""
-        found = os.statvfs(path)
-        return found.f_blocks * found.f_frsize
+        stats = os.statvfs(path)
+        return stats.f_blocks * stats.f_frsize
 
     def allocate(self, path: str, length: int) -> None:
         """Create ``path`` unless it exists, and preallocate its first ``length`` bytes on disk."""

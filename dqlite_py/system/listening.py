@@ -14,13 +14,13 @@ from typing import Any, Final, NamedTuple
 
 from dqlite_py.errors import StartRefused
 
-BACKLOG = 1024
-EVERYWHERE = {"": socket.AF_INET6, "0.0.0.0": socket.AF_INET, "::": socket.AF_INET6}  # noqa: S104
-NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-PORT_TRIES = 16  # to find a port that is free on every address of a host name
+LISTEN_BACKLOG = 1024
+WILDCARD_HOSTS = {"": socket.AF_INET6, "0.0.0.0": socket.AF_INET, "::": socket.AF_INET6}  # noqa: S104
+ADDRESS_UNAVAILABLE_ERRNOS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+FREE_PORT_ATTEMPTS = 16  # to find a port that is free on every address of a host name
 
 
-class _Place(NamedTuple):
+class _SocketAddress(NamedTuple):
     """A resolved address to bind. With ``dual``, the IPv6 socket also accepts IPv4."""
 
     family: int
@@ -29,7 +29,11 @@ class _Place(NamedTuple):
 
 
 async def listen_at(
-    host: str, port: int, *, beside: Collection[tuple[str, int]] = (), reuse_port: bool = False
+    host: str,
+    port: int,
+    *,
+    all_addresses: Collection[tuple[str, int]] = (),
+    reuse_port: bool = False,
 ) -> list[socket.socket]:
     """Return sockets that listen on ``port`` at every local address of ``host``.
 
@@ -41,66 +45,71 @@ async def listen_at(
     Raises OSError, and leaves no socket open, if no address exists or if an existing one cannot be
     bound. Otherwise some clients of the host name would reach another process.
     """
-    places = await _places(host, port, beside)
-    for left in reversed(range(PORT_TRIES)):
+    addresses = await _resolve(host, port, all_addresses)
+    for left in reversed(range(FREE_PORT_ATTEMPTS)):
         try:
-            return _open_all(places, port, reuse_port)
+            return _open_all(addresses, port, reuse_port)
         except OSError as error:
             if port or not left or error.errno != errno.EADDRINUSE:
                 raise
     raise AssertionError("the last try returns or raises")
 
 
-async def _places(host: str, port: int, beside: Collection[tuple[str, int]]) -> list[_Place]:
-    family = EVERYWHERE.get(host)
-    if family is not None and {_family(one) for one, at in beside if at == port} <= {family}:
-        return [_Place(socket.AF_INET6, ("::", port), dual=True)]
+async def _resolve(
+    host: str, port: int, all_addresses: Collection[tuple[str, int]]
+) -> list[_SocketAddress]:
+    family = WILDCARD_HOSTS.get(host)
+    if family is not None and {_family(one) for one, at in all_addresses if at == port} <= {family}:
+        return [_SocketAddress(socket.AF_INET6, ("::", port), dual=True)]
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(
+        resolved = await asyncio.get_running_loop().getaddrinfo(
             host or "::", port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except socket.gaierror:
         if host != "localhost":
             raise
         # A container may have no /etc/hosts, but RFC 6761 defines what localhost means.
-        return [_Place(socket.AF_INET, ("127.0.0.1", port)), _Place(socket.AF_INET6, ("::1", port))]
-    return list(dict.fromkeys(_Place(int(one[0]), tuple(one[4])) for one in found))
+        return [
+            _SocketAddress(socket.AF_INET, ("127.0.0.1", port)),
+            _SocketAddress(socket.AF_INET6, ("::1", port)),
+        ]
+    return list(dict.fromkeys(_SocketAddress(int(one[0]), tuple(one[4])) for one in resolved))
 
 
 def _family(host: str) -> socket.AddressFamily | None:
     """Return the family of an IP address, or None for a host name, which may resolve to both."""
-    if host in EVERYWHERE:
-        return EVERYWHERE[host]
+    if host in WILDCARD_HOSTS:
+        return WILDCARD_HOSTS[host]
     if ":" in host:
         return socket.AF_INET6
     return socket.AF_INET if host.replace(".", "").isdigit() else None
 
 
-def _open_all(places: list[_Place], port: int, reuse_port: bool) -> list[socket.socket]:
+def _open_all(addresses: list[_SocketAddress], port: int, reuse_port: bool) -> list[socket.socket]:
     opened: list[socket.socket] = []
     missing: OSError | None = None
     try:
-        for place in places:
+        for place in addresses:
             try:
                 opened.append(_open(place, port, reuse_port))
             except OSError as error:
-                if error.errno not in NOT_HERE:
+                if error.errno not in ADDRESS_UNAVAILABLE_ERRNOS:
                     raise
                 missing = error
             else:
                 port = opened[0].getsockname()[1]
     except OSError:
-        for one in opened:
-            one.close()
+        for listener in opened:
+            listener.close()
         raise
     if missing is not None and not opened:
-        if places[0].dual:  # a kernel without IPv6
-            return [_open(_Place(socket.AF_INET, ("0.0.0.0", port)), port, reuse_port)]  # noqa: S104
+        if addresses[0].dual:  # a kernel without IPv6
+            return [_open(_SocketAddress(socket.AF_INET, ("0.0.0.0", port)), port, reuse_port)]  # noqa: S104
         raise missing
     return opened
 
 
-def _open(place: _Place, port: int, reuse_port: bool) -> socket.socket:
+def _open(place: _SocketAddress, port: int, reuse_port: bool) -> socket.socket:
     opened = socket.socket(place.family, socket.SOCK_STREAM)
     try:
         opened.setblocking(False)
@@ -111,19 +120,19 @@ def _open(place: _Place, port: int, reuse_port: bool) -> socket.socket:
             opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not place.dual)
         host, _, *scope = place.address
         opened.bind((host, port, *scope))
-        opened.listen(BACKLOG)
+        opened.listen(LISTEN_BACKLOG)
     except OSError:
         opened.close()
         raise
     return opened
 
 
-def ipv4_of(host: str) -> str:
+def unmap_ipv4(host: str) -> str:
     """Return the IPv4 form of an IPv4-mapped IPv6 address; other addresses are unchanged."""
     return host.removeprefix("::ffff:")
 
 
-def why_not(error: OSError | ValueError) -> str:
+def describe_socket_error(error: OSError | ValueError) -> str:
     """Describe an error from resolving, binding or connecting to an address."""
     if isinstance(error, socket.gaierror):
         return "unknown host"
@@ -133,10 +142,10 @@ def why_not(error: OSError | ValueError) -> str:
     return str(error)
 
 
-PEERS: Final = "listen-peer-urls"
+PEER_URLS_SETTING: Final = "listen-peer-urls"
 
 
-class Place(NamedTuple):
+class ListenAddress(NamedTuple):
     """A host and port on which the server will listen, and the setting that configures them."""
 
     host: str
@@ -144,7 +153,9 @@ class Place(NamedTuple):
     setting: str
 
 
-async def require_free(places: Sequence[Place], *, reuse_port: bool = False) -> None:
+async def require_addresses_free(
+    addresses: Sequence[ListenAddress], *, reuse_port: bool = False
+) -> None:
     """Check that all ``addresses`` can be bound at the same time, by listening on them briefly.
 
     ``reuse_port`` sets ``SO_REUSEPORT``, which allows a shared port. Raises StartRefused with the
@@ -152,11 +163,13 @@ async def require_free(places: Sequence[Place], *, reuse_port: bool = False) -> 
     """
     sockets: list[socket.socket] = []
     try:
-        for place in places:
+        for place in addresses:
             host, port, setting = place
-            beside = [(one.host, one.port) for one in places if one.setting == setting]
+            all_addresses = [(one.host, one.port) for one in addresses if one.setting == setting]
             try:
-                sockets += await listen_at(host, port, beside=beside, reuse_port=reuse_port)
+                sockets += await listen_at(
+                    host, port, all_addresses=all_addresses, reuse_port=reuse_port
+                )
             except (OSError, ValueError) as error:
                 raise StartRefused(
                     reason=f"cannot listen on {host}:{port}: {_remedy(place, error)}"
@@ -166,11 +179,13 @@ async def require_free(places: Sequence[Place], *, reuse_port: bool = False) -> 
             one.close()
 
 
-def _remedy(place: Place, error: OSError | ValueError) -> str:
+def _remedy(place: ListenAddress, error: OSError | ValueError) -> str:
     """Return why the server cannot listen on an address, and what the operator can do."""
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
-        own = " or, if --initial-cluster has it, --name" if place.setting == PEERS else ""
+        own = (
+            " or, if --initial-cluster has it, --name" if place.setting == PEER_URLS_SETTING else ""
+        )
         return f"this machine has no such address; correct --{place.setting}{own}"
     in_use = isinstance(error, OSError) and error.errno == errno.EADDRINUSE
     other = "stop what listens there, perhaps this very server, or " if in_use else ""
-    return f"{why_not(error)}; {other}choose another --{place.setting}"
+    return f"{describe_socket_error(error)}; {other}choose another --{place.setting}"

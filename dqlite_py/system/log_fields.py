@@ -11,18 +11,18 @@ from dqlite_py.system.escaping import printable
 _BUILT_IN: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
-def fields_of(record: logging.LogRecord) -> dict[str, Any]:
+def extra_fields(record: logging.LogRecord) -> dict[str, Any]:
     """Return the fields that were passed to the logger as ``extra``."""
     return {key: value for key, value in vars(record).items() if key not in _BUILT_IN}
 
 
-def with_fields(record: logging.LogRecord) -> str:
+def format_with_fields(record: logging.LogRecord) -> str:
     """Return the record's message, followed by its extra fields as ``key=value``."""
-    parts = [f"{key}={quoted(value)}" for key, value in fields_of(record).items()]
+    parts = [f"{key}={quote_value(value)}" for key, value in extra_fields(record).items()]
     return " ".join([record.getMessage(), *parts])
 
 
-def quoted(value: Any) -> str:
+def quote_value(value: Any) -> str:
     """Return ``value`` as text, quoted and escaped if it would be ambiguous in a log line."""
     text = str(value)
     if text and text.isprintable() and not any(character in text for character in ' "='):
@@ -31,7 +31,7 @@ def quoted(value: Any) -> str:
     return f'"{escaped}"'
 
 
-class FieldsTold(logging.Handler):
+class InlineFieldsHandler(logging.Handler):
     """Appends a record's extra fields to its message, for the handlers of an embedding application.
 
     Such handlers rarely print ``extra``. Install this handler on the logger ``dqlite_py``, which
@@ -43,7 +43,7 @@ class FieldsTold(logging.Handler):
 
         If the application has no handlers, print it as Python would.
         """
-        record.msg, record.args = with_fields(record), None
+        record.msg, record.args = format_with_fields(record), None
         last = logging.lastResort
         if not logging.root.handlers and last is not None and record.levelno >= last.level:
             last.handle(record)

@@ -6,15 +6,15 @@ import asyncio
 import ctypes
 import os
 
-LARGE_BYTES = 4 * 1024 * 1024  # each large put allocates smaller blocks about ten times
-KEPT_BYTES = 8 * 1024 * 1024
-GIVEN_BACK_EVERY_S = 10.0
-HEAPS = 2  # the event loop's, and one for all other threads; each retains freed memory
+MMAP_THRESHOLD_BYTES = 4 * 1024 * 1024  # each large put allocates smaller blocks about ten times
+TRIM_THRESHOLD_BYTES = 8 * 1024 * 1024
+TRIM_INTERVAL_S = 10.0
+MAX_MALLOC_ARENAS = 2  # the event loop's, and one for all other threads; each retains freed memory
 _MINOR_FAULTS = 7  # the field of /proc/PID/stat, counted after the command's name
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # the M_* constants of glibc's malloc.h
 
 
-def available_bytes(root: str = "") -> int:
+def memory_limit_bytes(root: str = "") -> int:
     """Return the machine's memory, or the lowest limit of this process's cgroups if that is less.
 
     ``root`` is prepended to the paths in /proc and /sys.
@@ -51,7 +51,7 @@ def _read(path: str) -> str:
         return ""
 
 
-def return_large_blocks() -> None:
+def configure_malloc() -> None:
     """Make glibc's malloc unmap large blocks as soon as they are freed. Does nothing without glibc.
 
     By default, glibc raises its mmap threshold up to 32 MiB once such a block is freed, so a burst
@@ -59,14 +59,14 @@ def return_large_blocks() -> None:
     threshold, which is therefore set too: returning and reacquiring small blocks would slow every
     request.
     """
-    choose = getattr(ctypes.CDLL(None), "mallopt", None)
-    if choose is not None:
-        choose(_MMAP_THRESHOLD, LARGE_BYTES)
-        choose(_TRIM_THRESHOLD, KEPT_BYTES)
-        choose(_ARENA_MAX, HEAPS)
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None:
+        mallopt(_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+        mallopt(_ARENA_MAX, MAX_MALLOC_ARENAS)
 
 
-def return_free_pages() -> None:
+def trim_heap() -> None:
     """Return all unused heap pages to the system. Thread-safe; does nothing without glibc.
 
     On its own, glibc trims only the top of the heap, so one small live block retains everything
@@ -77,8 +77,8 @@ def return_free_pages() -> None:
         trim(0)
 
 
-async def keep_small() -> None:
+async def trim_heap_periodically() -> None:
     """Call ``trim_heap`` periodically until cancelled. Each call takes milliseconds in a thread."""
     while True:
-        await asyncio.sleep(GIVEN_BACK_EVERY_S)
-        await asyncio.to_thread(return_free_pages)
+        await asyncio.sleep(TRIM_INTERVAL_S)
+        await asyncio.to_thread(trim_heap)

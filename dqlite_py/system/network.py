@@ -11,8 +11,8 @@ from typing import NoReturn, cast
 from dqlite_py.errors import StartRefused
 from dqlite_py.records import dataclass
 from dqlite_py.seams import TlsFailed
-from dqlite_py.system.listening import BACKLOG, ipv4_of, listen_at, why_not
-from dqlite_py.system.tls.contexts import why
+from dqlite_py.system.listening import LISTEN_BACKLOG, describe_socket_error, listen_at, unmap_ipv4
+from dqlite_py.system.tls.contexts import describe_tls_error
 
 READ_BUFFER_BYTES = 1 << 20
 """The input that is buffered before reading pauses and TCP applies backpressure to the peer."""
@@ -27,8 +27,8 @@ SECURE_PREFIX = "https://"
 class NetworkTls:
     """The TLS contexts for inbound and outbound connections on ``https://`` addresses."""
 
-    listening: ssl.SSLContext
-    dialling: ssl.SSLContext
+    server_context: ssl.SSLContext
+    client_context: ssl.SSLContext
 
 
 def split_scheme(address: str) -> tuple[bool, str]:
@@ -55,16 +55,16 @@ class TcpStream(asyncio.Protocol):
     """One TCP connection, as a ``seams.Stream``. Only one coroutine may read at a time."""
 
     def __init__(self, opened: Callable[[TcpStream], None] | None = None) -> None:
-        self._opened = opened
+        self._on_open = opened
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
-        self._wanted = 0
+        self._needed_bytes = 0
         self._reader: asyncio.Future[None] | None = None
-        self._taker: Callable[[bytes], None] | None = None
+        self._on_data: Callable[[bytes], None] | None = None
         self._receiving = True
         self._ended = False
-        self._why_ended = ""
+        self._close_reason = ""
         self._address = "?"
 
     # --- seams.Stream -------------------------------------------------------------------------
@@ -73,21 +73,21 @@ class TcpStream(asyncio.Protocol):
         buffer = self._buffer
         while len(buffer) < length:
             if self._ended:
-                raise ConnectionResetError(self._why_ended)
+                raise ConnectionResetError(self._close_reason)
             assert self._reader is None, "two coroutines read one stream"
-            self._wanted = length
-            self._receive(wanted=True)
+            self._needed_bytes = length
+            self._set_reading(wanted=True)
             self._reader = self._loop.create_future()
             try:
                 await self._reader
             finally:
                 self._reader = None
-                self._wanted = 0
+                self._needed_bytes = 0
         with memoryview(buffer) as view:
             data = bytes(view[:length])
         del buffer[:length]
         if not self._receiving and len(buffer) < READ_BUFFER_BYTES // 2:
-            self._receive(wanted=True)
+            self._set_reading(wanted=True)
         return data
 
     def write(self, data: bytes) -> None:
@@ -103,16 +103,16 @@ class TcpStream(asyncio.Protocol):
         assert self._reader is None, "two coroutines read one stream"
         reader = self._reader = self._loop.create_future()
         unread, self._buffer = bytes(self._buffer), bytearray()
-        self._taker = take
+        self._on_data = take
         try:
             if unread:
                 self.data_received(unread)
-            self._receive(wanted=True)
+            self._set_reading(wanted=True)
             if not self._ended or reader.done():
                 await reader
         finally:
-            self._taker = self._reader = None
-        raise ConnectionResetError(self._why_ended)
+            self._on_data = self._reader = None
+        raise ConnectionResetError(self._close_reason)
 
     def buffered_bytes(self) -> int:
         """Return the number of written bytes that the kernel has not accepted yet."""
@@ -138,30 +138,30 @@ class TcpStream(asyncio.Protocol):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         name = transport.get_extra_info("peername")
         if name:
-            host = ipv4_of(name[0])
+            host = unmap_ipv4(name[0])
             self._address = f"[{host}]:{name[1]}" if ":" in host else f"{host}:{name[1]}"
         register = getattr(transport.get_extra_info("ssl_object"), "register_transport", None)
         if register is not None:  # see ``tls.contexts``
             register(self, transport)
-        if self._opened is not None:
-            self._opened(self)
+        if self._on_open is not None:
+            self._on_open(self)
 
     def data_received(self, data: bytes) -> None:
         """Pass a received chunk to the ``receive`` callback, or buffer it for ``read_exactly``."""
-        if self._taker is not None:
+        if self._on_data is not None:
             try:
-                self._taker(data)
+                self._on_data(data)
             except Exception as error:  # raised in the caller of ``receive``
-                self._taker = None
+                self._on_data = None
                 if self._reader is not None and not self._reader.done():
                     self._reader.set_exception(error)
             return
         self._buffer += data
         have = len(self._buffer)
-        if self._wanted and have >= self._wanted:
+        if self._needed_bytes and have >= self._needed_bytes:
             self._wake_reader()
-        if have >= READ_BUFFER_BYTES and have >= self._wanted:
-            self._receive(wanted=False)
+        if have >= READ_BUFFER_BYTES and have >= self._needed_bytes:
+            self._set_reading(wanted=False)
 
     def eof_received(self) -> bool:
         """Close the connection when the other side half-closes it."""
@@ -170,15 +170,17 @@ class TcpStream(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Record why the connection ended, and wake the reader."""
         self._ended = True
-        reason = why(exc) if isinstance(exc, ssl.SSLError) else exc
-        self._why_ended = f"connection to {self._address}: {reason or 'closed by the other side'}"
+        reason = describe_tls_error(exc) if isinstance(exc, ssl.SSLError) else exc
+        self._close_reason = (
+            f"connection to {self._address}: {reason or 'closed by the other side'}"
+        )
         self._wake_reader()
 
     def _wake_reader(self) -> None:
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)
 
-    def _receive(self, *, wanted: bool) -> None:
+    def _set_reading(self, *, wanted: bool) -> None:
         if wanted == self._receiving or self._transport is None or self._ended:
             return
         self._receiving = wanted
@@ -212,7 +214,7 @@ class TcpNetwork:
             raise ConnectionError(str(error)) from error
         if secure and self._tls is None:
             raise ConnectionError(f"{address} asks for TLS, which is not set up here")
-        context = self._tls.dialling if secure and self._tls is not None else None
+        context = self._tls.client_context if secure and self._tls is not None else None
         try:
             _, stream = await asyncio.get_running_loop().create_connection(
                 TcpStream,
@@ -223,7 +225,7 @@ class TcpNetwork:
                 ssl_handshake_timeout=None if context is None else TLS_HANDSHAKE_TIMEOUT_S,
             )
         except ssl.SSLError as error:
-            raise TlsFailed(f"TLS with {address}: {why(error)}") from error
+            raise TlsFailed(f"TLS with {address}: {describe_tls_error(error)}") from error
         except ValueError as error:  # an invalid host name, such as "a..b"
             raise ConnectionError(f"{address!r} names no host: {error}") from error
         return stream
@@ -238,7 +240,7 @@ class TcpNetwork:
         """
         listener = _Listener(accept, self._tls, self._reuse_port)
         try:
-            places = [listener.place(address) for address in addresses]
+            places = [listener.parse_address(address) for address in addresses]
             for address, place in zip(addresses, places, strict=True):
                 await listener.add(address, place, places)
         except BaseException:
@@ -263,7 +265,7 @@ class _Listener:
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def place(self, address: str) -> tuple[str, int]:
+    def parse_address(self, address: str) -> tuple[str, int]:
         """Return the host and port of ``address``; raise StartRefused if it is not usable."""
         secure, rest = split_scheme(address)
         if secure and self._tls is None:
@@ -278,16 +280,18 @@ class _Listener:
     ) -> None:
         """Listen on ``address``, one of ``places``; raise StartRefused if it cannot be bound."""
         secure, _ = split_scheme(address)
-        context = self._tls.listening if secure and self._tls is not None else None
+        context = self._tls.server_context if secure and self._tls is not None else None
         try:
-            sockets = await listen_at(*place, beside=places, reuse_port=self._reuse_port)
+            sockets = await listen_at(*place, all_addresses=places, reuse_port=self._reuse_port)
         except (OSError, ValueError) as error:
-            raise StartRefused(reason=f"cannot listen on {address}: {why_not(error)}") from error
-        for one in sockets:
+            raise StartRefused(
+                reason=f"cannot listen on {address}: {describe_socket_error(error)}"
+            ) from error
+        for listener in sockets:
             server = await self._loop.create_server(
                 lambda: TcpStream(self._opened),
-                sock=one,
-                backlog=BACKLOG,
+                sock=listener,
+                backlog=LISTEN_BACKLOG,
                 ssl=context,
                 ssl_handshake_timeout=None if context is None else TLS_HANDSHAKE_TIMEOUT_S,
             )

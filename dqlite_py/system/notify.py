@@ -11,7 +11,7 @@ from collections.abc import Mapping
 log = logging.getLogger(__name__)
 
 
-class ServiceManager:
+class SystemdNotifier:
     """Sends notifications to the service manager at ``$NOTIFY_SOCKET``, if that variable is set."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
@@ -21,15 +21,17 @@ class ServiceManager:
         self._is_unreachable = False
         limit_us = environ.get("WATCHDOG_USEC", "")
         is_meant = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        self.watchdog_s = int(limit_us) / 1e6 if limit_us.isdigit() and is_meant else math.inf
+        self.watchdog_timeout_s = (
+            int(limit_us) / 1e6 if limit_us.isdigit() and is_meant else math.inf
+        )
         """The silence after which systemd sees the service as hung; infinite without a watchdog."""
 
     @property
-    def listens(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether the service manager expects notifications."""
         return bool(self._address)
 
-    def tell(self, **state: object) -> None:
+    def notify(self, **state: object) -> None:
         """Send state assignments such as ``READY=1`` to the service manager, without blocking.
 
         An undeliverable notification is dropped and logged once, and the service continues. Callers

@@ -6,31 +6,31 @@ import os
 import resource
 import sys
 
-RESERVE = 256  # or a quarter of the limit; kept for logs and databases
+RESERVED_DESCRIPTORS = 256  # or a quarter of the limit; kept for logs and databases
 
 
-def allow_more() -> None:
+def raise_limit() -> None:
     """Raise the soft limit on open files to the hard limit, as Go programs do.
 
     Connections and databases need file descriptors, and running out of them stops a replica.
     """
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most != resource.RLIM_INFINITY:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard_limit != resource.RLIM_INFINITY:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def allowed() -> int:
+def current_limit() -> int:
     """Return the number of file descriptors that this process may have open."""
     now, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if now == resource.RLIM_INFINITY else now
 
 
-def are_scarce() -> bool:
+def is_near_limit() -> bool:
     """Return whether so few file descriptors are left that they should be kept for the replica."""
     try:
         lowest_free = os.open("/", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return True
     os.close(lowest_free)
-    most = allowed()
-    return lowest_free >= most - min(RESERVE, most // 4)
+    limit = current_limit()
+    return lowest_free >= limit - min(RESERVED_DESCRIPTORS, limit // 4)

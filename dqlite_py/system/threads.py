@@ -88,7 +88,7 @@ class ThreadWorker:
         self._outbox = outbox
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._closed = False
-        self._unsettled = 0  # jobs whose future is not done; only the event loop changes it
+        self._pending_jobs = 0  # jobs whose future is not done; only the event loop changes it
         self._name = name
         self._thread: threading.Thread | None = None
 
@@ -106,13 +106,13 @@ class ThreadWorker:
             self._thread = threading.Thread(target=self._serve, name=self._name, daemon=False)
             _start(self._thread)
         future: asyncio.Future[T] = self._loop.create_future()
-        self._unsettled += 1
+        self._pending_jobs += 1
         self._jobs.put((future, job))
         return future
 
-    def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Run ``job`` on the event loop if the worker is idle, otherwise queue it like ``run``."""
-        if self._unsettled or self._closed:
+        if self._pending_jobs or self._closed:
             return self.run(job)
         future: asyncio.Future[T] = self._loop.create_future()
         try:
@@ -159,31 +159,31 @@ class ThreadWorker:
             del item, future, job
 
     def _ended(self, future: asyncio.Future[Any], result: object) -> None:
-        self._unsettled -= 1
+        self._pending_jobs -= 1
         if not future.done():
             future.set_result(result)
 
     def _failed(self, future: asyncio.Future[Any], error: BaseException) -> None:
-        self._unsettled -= 1
+        self._pending_jobs -= 1
         _settle_error(future, error)
 
 
-class ThreadWorkers:
+class ThreadWorkerFactory:
     """Creates and tracks thread workers, as a ``seams.WorkerFactory``. Event loop only."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._outbox = _Outbox(loop)
-        self._made: list[ThreadWorker] = []
+        self._workers: list[ThreadWorker] = []
 
-    def serial(self, name: str) -> ThreadWorker:
+    def create_worker(self, name: str) -> ThreadWorker:
         """Return a new worker. Its thread is called ``name``, and starts with the first job."""
         worker = ThreadWorker(name, self._loop, self._outbox)
-        self._made = [made for made in self._made if not made.has_ended]
-        self._made.append(worker)
+        self._workers = [made for made in self._workers if not made.has_ended]
+        self._workers.append(worker)
         return worker
 
-    def notify(self, callback: Callable[[], None]) -> None:
+    def call_on_loop(self, callback: Callable[[], None]) -> None:
         """Schedule ``callback`` on the event loop. Call this from inside a running job.
 
         The callback runs before the futures of jobs that finish later are completed.
@@ -192,7 +192,7 @@ class ThreadWorkers:
 
     def close(self) -> None:
         """Close every worker that this factory has created."""
-        for worker in self._made:
+        for worker in self._workers:
             worker.close()
 
     def join(self, timeout_s: float) -> bool:
@@ -201,9 +201,9 @@ class ThreadWorkers:
         Call ``close`` first. The futures of jobs that finish meanwhile complete only if the event
         loop runs again.
         """
-        return all(worker.join(timeout_s) for worker in self._made)
+        return all(worker.join(timeout_s) for worker in self._workers)
 
-    async def ended(self, timeout_s: float) -> bool:
+    async def wait_for_threads(self, timeout_s: float) -> bool:
         """Wait until all threads have exited; return False on timeout. Call ``close`` first.
 
         This polls instead of joining in another thread, because Python cannot start threads while

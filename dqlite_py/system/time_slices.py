@@ -18,62 +18,72 @@ from collections.abc import Callable
 from time import monotonic, thread_time
 from typing import Final
 
-from dqlite_py.loop.throttle import THROTTLE
+from dqlite_py.loop.throttle import TENANT_THROTTLE
 
 SLICE_S: Final = 0.004
 """A job that has used one full slice is long, and competes for the few slots of long jobs."""
-LEASE_S: Final = 0.05
+SLOT_LEASE_S: Final = 0.05
 """A job that reports no progress for this long is waiting for I/O, and loses its slot."""
 MAX_SHORT_JOBS: Final = 4
 _MAX_LONG_JOBS: Final = 4  # on any machine: each of them needs the GIL for every row
 _MAX_POLL_S: Final = 0.5
-CREDIT_S: Final = 0.1
+TENANT_CREDIT_S: Final = 0.1
 """A tenant may owe pauses of this length and still run."""
 _MAX_DEBT_S: Final = 3.0
 
 
-class Job:
+class SliceJob:
     """The scheduler's record of the job that one thread is running."""
 
-    __slots__ = ("cpu_s", "is_cancelled", "is_long", "prepaid_s", "since_s", "tenant", "wakeup")
+    __slots__ = (
+        "is_cancelled",
+        "is_long",
+        "prepaid_pause_s",
+        "slice_start_cpu_s",
+        "slice_started_s",
+        "tenant",
+        "wakeup",
+    )
 
     def __init__(self, tenant: str) -> None:
         self.tenant = tenant
         self.is_cancelled: Callable[[], bool] = bool  # a cancelled job stops waiting for a slice
-        self.cpu_s: float | None = None  # the thread's CPU time, if the slice is throttled
-        self.prepaid_s = 0.0  # charged to the tenant in advance for this slice
+        self.slice_start_cpu_s: float | None = (
+            None  # the thread's CPU time, if the slice is throttled
+        )
+        self.prepaid_pause_s = 0.0  # charged to the tenant in advance for this slice
         self.is_long = False
-        self.since_s: float | None = None  # None while the job has no slice
+        self.slice_started_s: float | None = None  # None while the job has no slice
         self.wakeup: threading.Lock | None = None  # locked while its thread sleeps
 
 
-class RoundRobin:
+class TenantRoundRobin:
     """Assigns a few slots to jobs, round-robin across tenants and across each tenant's jobs.
 
     It has no clock and no threads. Its methods return the jobs that have just received a slot.
     """
 
-    def __init__(self, places: int) -> None:
-        self._places = places
-        self.running: dict[Job, float] = {}  # with the start of each slice, oldest first
+    def __init__(self, slots: int) -> None:
+        self._slots = slots
+        self.running: dict[SliceJob, float] = {}  # with the start of each slice, oldest first
         self.waiting = 0
         self._debts: dict[str, float] = {}  # when each tenant's pauses end; dropped once past
-        self._queues: dict[str, deque[Job]] = {}  # by tenant, in round-robin order
+        self._queues: dict[str, deque[SliceJob]] = {}  # by tenant, in round-robin order
 
-    def add(self, job: Job, now_s: float) -> list[Job]:
+    def add(self, job: SliceJob, now_s: float) -> list[SliceJob]:
         """Queue a job for its next slice, releasing its current slot first if it has one."""
         self.running.pop(job, None)
-        job.since_s = None
+        job.slice_started_s = None
         self._queues.setdefault(job.tenant, deque()).append(job)
         self.waiting += 1
-        return self.assign(now_s)
+        return self.assign_slots(now_s)
 
-    def remove(self, job: Job, now_s: float) -> list[Job]:
+    def remove(self, job: SliceJob, now_s: float) -> list[SliceJob]:
         """Release the slot of a running job, if it has one, and assign it to a waiting job."""
         self.running.pop(job, None)
-        return self.assign(now_s) if self.waiting else []
+        return self.assign_slots(now_s) if self.waiting else []
 
-    def withdraw(self, job: Job) -> None:
+    def withdraw(self, job: SliceJob) -> None:
         """Remove a waiting job from its queue."""
         queue = self._queues[job.tenant]
         queue.remove(job)
@@ -81,16 +91,18 @@ class RoundRobin:
         if not queue:
             del self._queues[job.tenant]
 
-    def assign(self, now_s: float) -> list[Job]:
+    def assign_slots(self, now_s: float) -> list[SliceJob]:
         """Assign waiting jobs to the slots that are free or whose lease has expired."""
         running, queues, started = self.running, self._queues, []
         while queues:
-            if len(running) >= self._places:
+            if len(running) >= self._slots:
                 oldest, since_s = next(iter(running.items()))
-                if now_s - since_s < LEASE_S:
+                if now_s - since_s < SLOT_LEASE_S:
                     break
                 del running[oldest]
-            tenant = next(iter(queues)) if THROTTLE.share == 1.0 else self._next_solvent(now_s)
+            tenant = (
+                next(iter(queues)) if TENANT_THROTTLE.share == 1.0 else self._next_solvent(now_s)
+            )
             if tenant is None:
                 break
             queue = queues.pop(tenant)
@@ -98,74 +110,78 @@ class RoundRobin:
             if queue:
                 queues[tenant] = queue
             self.waiting -= 1
-            running[job] = job.since_s = now_s
-            if THROTTLE.share < 1.0:  # in advance, because a slice may not end for seconds
+            running[job] = job.slice_started_s = now_s
+            if TENANT_THROTTLE.share < 1.0:  # in advance, because a slice may not end for seconds
                 self.charge(job, SLICE_S, now_s)
             started.append(job)
         return started
 
-    def charge(self, job: Job, cpu_s: float, now_s: float) -> None:
+    def charge(self, job: SliceJob, cpu_s: float, now_s: float) -> None:
         """Set the pause that the job's tenant owes for the current slice."""
         debts = self._debts = {name: end_s for name, end_s in self._debts.items() if end_s > now_s}
-        end_s = debts.setdefault(job.tenant, now_s) - job.prepaid_s
-        job.prepaid_s = THROTTLE.pause_s(cpu_s) * len(debts)  # all debtors split one share
-        debts[job.tenant] = min(end_s + job.prepaid_s, now_s + _MAX_DEBT_S)
+        end_s = debts.setdefault(job.tenant, now_s) - job.prepaid_pause_s
+        job.prepaid_pause_s = TENANT_THROTTLE.pause_s(cpu_s) * len(
+            debts
+        )  # all debtors split one share
+        debts[job.tenant] = min(end_s + job.prepaid_pause_s, now_s + _MAX_DEBT_S)
 
     def _next_solvent(self, now_s: float) -> str | None:
-        limit_s, debts = now_s + CREDIT_S, self._debts
+        limit_s, debts = now_s + TENANT_CREDIT_S, self._debts
         return next((name for name in self._queues if debts.get(name, now_s) <= limit_s), None)
 
 
-class Scheduler:
+class TimeSliceScheduler:
     """Blocks threads until their jobs get a slot to run in. Thread-safe.
 
     New jobs have separate slots, so a short statement never waits for a long one.
     """
 
-    def __init__(self, long_places: int, short_places: int = MAX_SHORT_JOBS) -> None:
+    def __init__(self, long_slots: int, short_slots: int = MAX_SHORT_JOBS) -> None:
         self._lock = threading.Lock()
-        self._short = RoundRobin(short_places)
-        self._long = RoundRobin(long_places)
+        self._short = TenantRoundRobin(short_slots)
+        self._long = TenantRoundRobin(long_slots)
 
-    def wait(self, job: Job) -> None:
+    def wait_for_slot(self, job: SliceJob) -> None:
         """Block until the job has a new time slice. From its second slice, a job is long."""
         with self._lock:
             now_s = monotonic()
             self._charge(job, now_s)
-            if job.since_s is not None and not job.is_long:
+            if job.slice_started_s is not None and not job.is_long:
                 job.is_long = True
                 _wake(self._short.remove(job, now_s))
-            places = self._long if job.is_long else self._short
-            _wake(places.add(job, now_s))
-            if job.since_s is None:
+            slots = self._long if job.is_long else self._short
+            _wake(slots.add(job, now_s))
+            if job.slice_started_s is None:
                 job.wakeup = threading.Lock()
                 job.wakeup.acquire()
             wakeup = job.wakeup
         if wakeup is not None:
-            self._sleep_in_queue(job, places, wakeup)
-        if THROTTLE.note_work() and job.since_s is not None:
-            job.cpu_s = thread_time()
+            self._sleep_in_queue(job, slots, wakeup)
+        if TENANT_THROTTLE.record_activity() and job.slice_started_s is not None:
+            job.slice_start_cpu_s = thread_time()
 
-    def _sleep_in_queue(self, job: Job, places: RoundRobin, wakeup: threading.Lock) -> None:
+    def _sleep_in_queue(
+        self, job: SliceJob, slots: TenantRoundRobin, wakeup: threading.Lock
+    ) -> None:
         # The sleeping threads check for expired leases and paid debts, together about once per
         # lease.
-        while not wakeup.acquire(timeout=min(LEASE_S * max(1, places.waiting), _MAX_POLL_S)):
+        while not wakeup.acquire(timeout=min(SLOT_LEASE_S * max(1, slots.waiting), _MAX_POLL_S)):
             is_cancelled = job.is_cancelled()
             with self._lock:
-                _wake(places.assign(monotonic()))
-                if is_cancelled and job.since_s is None:
-                    places.withdraw(job)
+                _wake(slots.assign_slots(monotonic()))
+                if is_cancelled and job.slice_started_s is None:
+                    slots.withdraw(job)
                     job.wakeup = None
                     return
 
-    def _charge(self, job: Job, now_s: float) -> None:
+    def _charge(self, job: SliceJob, now_s: float) -> None:
         """Replace the prepaid pause with the pause for the CPU time that the slice used."""
-        if job.cpu_s is not None:
-            places = self._long if job.is_long else self._short
-            places.charge(job, thread_time() - job.cpu_s, now_s)
-        job.cpu_s, job.prepaid_s = None, 0.0
+        if job.slice_start_cpu_s is not None:
+            slots = self._long if job.is_long else self._short
+            slots.charge(job, thread_time() - job.slice_start_cpu_s, now_s)
+        job.slice_start_cpu_s, job.prepaid_pause_s = None, 0.0
 
-    def release(self, job: Job) -> None:
+    def release(self, job: SliceJob) -> None:
         """Release the job's slot, and wake the next waiting job."""
         with self._lock:
             now_s = monotonic()
@@ -173,7 +189,7 @@ class Scheduler:
             _wake((self._long if job.is_long else self._short).remove(job, now_s))
 
 
-def _wake(jobs: list[Job]) -> None:
+def _wake(jobs: list[SliceJob]) -> None:
     for job in jobs:
         wakeup, job.wakeup = job.wakeup, None
         if wakeup is not None:
@@ -186,10 +202,10 @@ def _cpu_count() -> int:
 
 class _ThreadState(threading.local):
     may_sleep = False
-    job: Job | None = None
+    job: SliceJob | None = None
 
 
-_SCHEDULER: Final = Scheduler(min(max(1, _cpu_count() - 1), _MAX_LONG_JOBS))
+_SCHEDULER: Final = TimeSliceScheduler(min(max(1, _cpu_count() - 1), _MAX_LONG_JOBS))
 _THREAD: Final = _ThreadState()
 
 
@@ -208,12 +224,12 @@ def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) 
     if job is None:
         if not _THREAD.may_sleep:
             return
-        job = _THREAD.job = Job(tenant)
-    elif job.since_s is not None and monotonic() - job.since_s < SLICE_S:
+        job = _THREAD.job = SliceJob(tenant)
+    elif job.slice_started_s is not None and monotonic() - job.slice_started_s < SLICE_S:
         return
     job.tenant = tenant  # a batch of writes has requests of several tenants
     job.is_cancelled = is_cancelled or job.is_cancelled
-    _SCHEDULER.wait(job)
+    _SCHEDULER.wait_for_slot(job)
 
 
 def renew_slice() -> None:

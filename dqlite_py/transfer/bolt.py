@@ -62,7 +62,7 @@ def is_bolt(file: IO[bytes]) -> bool:
     return file.read(_HEADER.size + 4)[_HEADER.size :] == MAGIC.to_bytes(4, "little")
 
 
-class Bolt:
+class BoltReader:
     """Reads the buckets of a bbolt file, which must not be modified meanwhile."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -134,8 +134,8 @@ class Bolt:
         page = os.pread(self._descriptor, page_bytes, start)
         if len(page) < page_bytes:
             raise DamagedBolt(f"page {number} is not there: the file is cut off")
-        found, kind, _, further = _HEADER.unpack_from(page)
-        if found != number or not kind & (_IS_BRANCH | _IS_LEAF):
+        stored_number, kind, _, further = _HEADER.unpack_from(page)
+        if stored_number != number or not kind & (_IS_BRANCH | _IS_LEAF):
             raise DamagedBolt(f"page {number} is another one")
         if number + further >= self._newest.pages:
             raise DamagedBolt(f"page {number} goes on behind the last one")
@@ -159,12 +159,12 @@ def _leaf_elements(page: bytes, kind: int) -> Iterator[tuple[bytes, bytes]]:
     if end > len(page):
         raise DamagedBolt("a page has more elements than it has room for")
     at = _HEADER.size
-    for found, distance, key_bytes, value_bytes in _LEAF.iter_unpack(page[at:end]):
+    for element_kind, distance, key_bytes, value_bytes in _LEAF.iter_unpack(page[at:end]):
         begins = at + distance
         middle = begins + key_bytes
         if middle + value_bytes > len(page):
             raise DamagedBolt("an element reaches beyond its page")
-        if found == kind:
+        if element_kind == kind:
             yield page[begins:middle], page[middle : middle + value_bytes]
         at += _LEAF.size
 
@@ -180,7 +180,7 @@ class BoltWriter:
         self._pages = 3  # two meta pages and the free list
         file.write(bytes(self._pages * PAGE_BYTES))
 
-    def add(self, name: bytes, elements: Iterable[tuple[bytes, bytes]]) -> None:
+    def add_bucket(self, name: bytes, elements: Iterable[tuple[bytes, bytes]]) -> None:
         """Write a bucket. Its elements must be sorted by key."""
         self._buckets[name] = _BUCKET.pack(self._tree(elements, 0), 0)
 
@@ -200,7 +200,7 @@ class BoltWriter:
         level: list[tuple[bytes, int]] = []
         leaf = _Page(_LEAF.size)
         for key, value in elements:
-            if not leaf.has_room(len(key) + len(value)):
+            if not leaf.can_fit(len(key) + len(value)):
                 level.append(self._write(leaf, _IS_LEAF))
                 leaf = _Page(_LEAF.size)
             leaf.add(key, value, (kind, len(key), len(value)))
@@ -212,7 +212,7 @@ class BoltWriter:
                 # bbolt panics when it rebalances under a branch page with one child. So the last
                 # child never starts a page: it may extend the current one by an overflow page.
                 may_split = len(branch.elements) > 1 and position < len(level)
-                if may_split and not branch.has_room(len(key)):
+                if may_split and not branch.can_fit(len(key)):
                     above.append(self._write(branch, _IS_BRANCH))
                     branch = _Page(_BRANCH.size)
                 branch.add(key, b"", (len(key), number))
@@ -224,7 +224,7 @@ class BoltWriter:
         """Write a page and return its first key and its number."""
         number = self._pages
         self._pages += page.pages
-        self._file.write(page.packed(number, kind))
+        self._file.write(page.to_bytes(number, kind))
         return page.first_key, number
 
 
@@ -237,7 +237,7 @@ class _Page:
         self.elements: list[tuple[int, tuple[int, ...]]] = []  # key offset, other fields
         self.first_key = b""
 
-    def has_room(self, size_bytes: int) -> bool:
+    def can_fit(self, size_bytes: int) -> bool:
         needed = self._size_bytes + self._element_bytes + size_bytes
         return not self.elements or (needed <= PAGE_BYTES and len(self.elements) < _ELEMENTS_MAX)
 
@@ -255,7 +255,7 @@ class _Page:
     def _size_bytes(self) -> int:
         return _HEADER.size + len(self.elements) * self._element_bytes + len(self._content)
 
-    def packed(self, number: int, kind: int) -> bytes:
+    def to_bytes(self, number: int, kind: int) -> bytes:
         """Return the page's bytes."""
         parts = [_HEADER.pack(number, kind, len(self.elements), self.pages - 1)]
         distance = len(self.elements) * self._element_bytes

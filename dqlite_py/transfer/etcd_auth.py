@@ -13,18 +13,18 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.auth import tables
-from dqlite_py.auth.state import ROOT, AuthState, is_valid_range
+from dqlite_py.auth.state import ROOT_NAME, AuthState, is_valid_range
 from dqlite_py.errors import RequestRefused
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.transfer.bolt import MAX_KEY_BYTES, Bolt, BoltWriter
-from dqlite_py.transfer.keyspace import TransferRefused, Warn
+from dqlite_py.transfer.bolt import MAX_KEY_BYTES, BoltReader, BoltWriter
+from dqlite_py.transfer.keyspace import TransferRefused, WarningCallback
 
 _LOWEST_KEY: Final = b"\0"  # keys are never empty
 _KINDS: Final = frozenset(auth_pb2.Permission.Type.values())
 
 
-def take(bolt: Bolt, session: apsw.Connection, warn: Warn) -> None:
+def import_auth(bolt: BoltReader, session: apsw.Connection, warn: WarningCallback) -> None:
     """Create the snapshot's users and roles, by replaying the requests that create them.
 
     ``warn`` is called for each grant that is left out because it gives no access. Raises
@@ -34,14 +34,14 @@ def take(bolt: Bolt, session: apsw.Connection, warn: Warn) -> None:
     with session:
         for subject, request in _requests(bolt, warn):
             try:
-                state = tables.change(session, state, request)
+                state = tables.apply_change(session, state, request)
             except RequestRefused as error:
                 raise _not_importable(subject, str(error)) from error
 
 
-def _requests(bolt: Bolt, warn: Warn) -> Iterator[tuple[str, Any]]:
+def _requests(bolt: BoltReader, warn: WarningCallback) -> Iterator[tuple[str, Any]]:
     """Yield each request with a description of what it creates, for error messages."""
-    roles = {ROOT}  # this role needs no record
+    roles = {ROOT_NAME}  # this role needs no record
     for _, packed in bolt.bucket(b"authRoles"):
         role = auth_pb2.Role.FromString(packed)
         name = _decoded("role", role.name)
@@ -65,7 +65,9 @@ def _requests(bolt: Bolt, warn: Warn) -> Iterator[tuple[str, Any]]:
         yield "the setting that enables authentication", rpc.AuthEnableRequest()
 
 
-def _permissions(role: auth_pb2.Role, subject: str, warn: Warn) -> list[auth_pb2.Permission]:
+def _permissions(
+    role: auth_pb2.Role, subject: str, warn: WarningCallback
+) -> list[auth_pb2.Permission]:
     """Return one valid permission for each range that the role gives access to."""
     by_range: dict[tuple[bytes, bytes], auth_pb2.Permission] = {}
     for stored in role.keyPermission:
@@ -102,13 +104,15 @@ def _not_importable(subject: str, cause: str) -> TransferRefused:
     )
 
 
-def write(session: apsw.Connection, bolt: BoltWriter) -> None:
+def export_auth(session: apsw.Connection, bolt: BoltWriter) -> None:
     """Add the buckets for authentication. Raises TransferRefused if a name is too long for etcd."""
-    state = tables.load(session)
+    state = tables.load_state(session)
     revision = state.revision.to_bytes(8, "big")
-    bolt.add(b"auth", [(b"authEnabled", bytes([state.enabled])), (b"authRevision", revision)])
-    bolt.add(b"authRoles", _roles(state))
-    bolt.add(b"authUsers", _users(state))
+    bolt.add_bucket(
+        b"auth", [(b"authEnabled", bytes([state.enabled])), (b"authRevision", revision)]
+    )
+    bolt.add_bucket(b"authRoles", _roles(state))
+    bolt.add_bucket(b"authUsers", _users(state))
 
 
 def _roles(state: AuthState) -> Iterator[tuple[bytes, bytes]]:

@@ -24,8 +24,14 @@ from dqlite_py.backup import archive
 from dqlite_py.kv import leases, store
 from dqlite_py.pb import kv_pb2, lease_pb2
 from dqlite_py.transfer import etcd_auth, keyspace
-from dqlite_py.transfer.bolt import Bolt, BoltWriter, DamagedBolt, is_bolt
-from dqlite_py.transfer.keyspace import Change, Told, TransferRefused, Warn, change_from
+from dqlite_py.transfer.bolt import BoltReader, BoltWriter, DamagedBolt, is_bolt
+from dqlite_py.transfer.keyspace import (
+    KeyChange,
+    ProgressCallback,
+    TransferRefused,
+    WarningCallback,
+    change_from,
+)
 
 _REVISION: Final = struct.Struct(">QcQ")
 _TOMBSTONE: Final = b"t"
@@ -55,7 +61,7 @@ def is_snapshot(path: str) -> bool:
         return False
 
 
-def unzipped(path: str, folder: str) -> str:
+def unzip_if_needed(path: str, directory: str) -> str:
     """Return ``path`` or, if it is a ZIP file, the etcd snapshot extracted into ``directory``.
 
     k3s and RKE2 write such files with ``--etcd-snapshot-compress``. Raises TransferRefused, and
@@ -64,9 +70,9 @@ def unzipped(path: str, folder: str) -> str:
     with _open(path, path) as file:
         if file.read(len(_ZIP)) != _ZIP:
             return path
-        extracted = os.path.join(folder, "unzipped.db")
+        extracted = os.path.join(directory, "unzipped.db")
         with open(extracted, "wb") as target:
-            archive.write_paced(target, _zipped_chunks(path, file))
+            archive.write_with_periodic_sync(target, _zipped_chunks(path, file))
     return extracted
 
 
@@ -82,7 +88,7 @@ def _zipped_chunks(path: str, file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _only_snapshot(path: str, zipped: zipfile.ZipFile) -> zipfile.ZipInfo:
-    if archive.MANIFEST in zipped.namelist():
+    if archive.MANIFEST_NAME in zipped.namelist():
         raise TransferRefused(
             reason=f"{path} is a dqlite-py snapshot and needs no import: "
             f"start the first server with --cluster-init --restore {path}"
@@ -114,7 +120,9 @@ def _open(path: str, name: str) -> IO[bytes]:
 
 
 @contextmanager
-def opened(path: str, name: str = "", *, skip_hash_check: bool = False) -> Iterator[Bolt]:
+def open_snapshot(
+    path: str, name: str = "", *, skip_hash_check: bool = False
+) -> Iterator[BoltReader]:
     """Verify the digest of an etcd snapshot file, and yield a reader for its database.
 
     Error messages use ``name`` instead of the path. Raises TransferRefused, also for damage that is
@@ -135,7 +143,7 @@ def opened(path: str, name: str = "", *, skip_hash_check: bool = False) -> Itera
         if not skip_hash_check:
             _verify(name, file)
         try:
-            yield Bolt(file)
+            yield BoltReader(file)
         except (DamagedBolt, DecodeError, struct.error) as error:
             raise TransferRefused(
                 reason=f"{name} is no snapshot of etcd's, or damaged: {error}"
@@ -160,12 +168,14 @@ def _verify(name: str, file: IO[bytes]) -> None:
         raise TransferRefused(reason=f"{name} is not what was saved: its digest differs")
 
 
-def count(bolt: Bolt) -> int:
+def count_changes(bolt: BoltReader) -> int:
     """Return the number of key changes in an etcd snapshot."""
     return sum(1 for _ in bolt.bucket(b"key"))
 
 
-def take(bolt: Bolt, session: apsw.Connection, told: Told, warn: Warn) -> int:
+def import_keyspace(
+    bolt: BoltReader, session: apsw.Connection, on_progress: ProgressCallback, warn: WarningCallback
+) -> int:
     """Fill an empty keyspace from an etcd snapshot, and verify it against the snapshot.
 
     ``on_progress`` counts each change twice. Returns the compact revision for
@@ -176,10 +186,10 @@ def take(bolt: Bolt, session: apsw.Connection, told: Told, warn: Warn) -> int:
     with session:
         for _, packed in bolt.bucket(b"lease"):
             lease = lease_pb2.Lease.FromString(packed)
-            leases.grant(session, lease.ID, lease.TTL)
-    keyspace.fill(session, _changes(bolt), told)
-    keyspace.compare(session, _changes(bolt), told)
-    etcd_auth.take(bolt, session, warn)
+            leases.insert_lease(session, lease.ID, lease.TTL)
+    keyspace.insert_changes(session, _changes(bolt), on_progress)
+    keyspace.verify_changes(session, _changes(bolt), on_progress)
+    etcd_auth.import_auth(bolt, session, warn)
     meta = dict(bolt.bucket(b"meta"))
     compacted = meta.get(b"scheduledCompactRev") or meta.get(b"finishedCompactRev")
     compact_revision = int(_REVISION.unpack(compacted)[0]) if compacted else 0
@@ -188,77 +198,89 @@ def take(bolt: Bolt, session: apsw.Connection, told: Told, warn: Warn) -> int:
     return compact_revision
 
 
-def _changes(bolt: Bolt) -> Iterator[Change]:
+def _changes(bolt: BoltReader) -> Iterator[KeyChange]:
     for name, packed in bolt.bucket(b"key"):
         main, _, sub = _REVISION.unpack_from(name)
-        if main >= keyspace.REVISION_LIMIT or sub >= store.SUB_LIMIT:
+        if main >= keyspace.REVISION_LIMIT or sub >= store.SUB_REVISION_LIMIT:
             raise DamagedBolt(f"revision {main}.{sub} can not be")
         is_deletion = name[_REVISION.size :] == _TOMBSTONE
         yield change_from(kv_pb2.KeyValue.FromString(packed), main, sub, is_deletion=is_deletion)
 
 
 # --- export ---------------------------------------------------------------------------------------
-def write(session: apsw.Connection, folder: str, path: str, told: Told, warn: Warn) -> None:
+def export_keyspace(
+    session: apsw.Connection,
+    directory: str,
+    path: str,
+    on_progress: ProgressCallback,
+    warn: WarningCallback,
+) -> None:
     """Write a keyspace to a new etcd snapshot file, and verify the file by reading it back."""
     _preserve_revision(session, warn)
-    unfinished = os.path.join(folder, "snapshot.db")
+    unfinished = os.path.join(directory, "snapshot.db")
     with open(unfinished, "w+b") as file:
-        _write(session, file, keyspace.keeping_up(unfinished, told))
+        _write(session, file, keyspace.with_periodic_sync(unfinished, on_progress))
         file.seek(0)
         digest = sha256()
         while chunk := file.read(_CHUNK_BYTES):
             digest.update(chunk)
         file.write(digest.digest())
-    with opened(unfinished) as bolt:
-        keyspace.compare(session, _changes(bolt), told)
-    keyspace.publish(unfinished, path)
-    if unusual := [lease for lease, _ in leases.load(session) if lease not in ETCD_3_5_LEASE_IDS]:
+    with open_snapshot(unfinished) as bolt:
+        keyspace.verify_changes(session, _changes(bolt), on_progress)
+    keyspace.publish_file(unfinished, path)
+    if unusual := [
+        lease for lease, _ in leases.load_leases(session) if lease not in ETCD_3_5_LEASE_IDS
+    ]:
         warn(
             f"older releases of etcd, such as 3.5.1, do not load lease {unusual[0]} or any other "
             "whose id is negative or 2^63-1, so its keys would never expire. Use a current etcd"
         )
 
 
-def _preserve_revision(session: apsw.Connection, warn: Warn) -> None:
+def _preserve_revision(session: apsw.Connection, warn: WarningCallback) -> None:
     """Compact at the current revision if etcd would otherwise start at an earlier one.
 
     etcd stores no current revision: it uses the newest change or the compact revision. An import
     from kine can be ahead of both, because kine's bookkeeping rows use up revisions.
     """
     revision = store.current_revision(session)
-    compact_revision = store.get_meta(session, store.COMPACT_REVISION, 0)
-    if revision > max(store.FIRST_REVISION, compact_revision, keyspace.newest_change(session)):
+    compact_revision = store.get_meta(session, store.META_COMPACT_REVISION, 0)
+    if revision > max(
+        store.FIRST_REVISION, compact_revision, keyspace.newest_change_revision(session)
+    ):
         warn(
             f"the history before revision {revision} is left out: no key changed at that "
             "revision, and etcd can resume from it only if it is the compact revision"
         )
-        store.set_meta(session, store.COMPACT_REVISION, revision)
+        store.set_meta(session, store.META_COMPACT_REVISION, revision)
         keyspace.compact(session, revision)
 
 
-def _write(session: apsw.Connection, file: IO[bytes], told: Told) -> None:
+def _write(session: apsw.Connection, file: IO[bytes], on_progress: ProgressCallback) -> None:
     bolt = BoltWriter(file)
-    bolt.add(b"key", _revisions(session, told))
-    bolt.add(b"lease", sorted(_leases(session)))
-    compact_revision = store.get_meta(session, store.COMPACT_REVISION, 0)
+    bolt.add_bucket(b"key", _revisions(session, on_progress))
+    bolt.add_bucket(b"lease", sorted(_leases(session)))
+    compact_revision = store.get_meta(session, store.META_COMPACT_REVISION, 0)
     meta = {b"consistent_index": _NUMBER.pack(1), b"term": _NUMBER.pack(1)}
     if compact_revision > 0:
         packed = _REVISION.pack(compact_revision, b"_", 0)
         meta |= {b"scheduledCompactRev": packed, b"finishedCompactRev": packed}
-    bolt.add(b"meta", sorted(meta.items()))
-    etcd_auth.write(session, bolt)
+    bolt.add_bucket(b"meta", sorted(meta.items()))
+    etcd_auth.export_auth(session, bolt)
     for name in _EMPTY_BUCKETS:
-        bolt.add(name, ())
+        bolt.add_bucket(name, ())
     bolt.finish()
 
 
-def _revisions(session: apsw.Connection, told: Told) -> Iterator[tuple[bytes, bytes]]:
-    for change in keyspace.changes(session):
-        told(1)
-        main = change.id >> store.MAIN_SHIFT
-        sub = change.id >> store.SUB_SHIFT & store.SUB_LIMIT - 1
+def _revisions(
+    session: apsw.Connection, on_progress: ProgressCallback
+) -> Iterator[tuple[bytes, bytes]]:
+    for change in keyspace.read_changes(session):
+        on_progress(1)
+        main = change.id >> store.MAIN_REVISION_SHIFT
+        sub = change.id >> store.SUB_REVISION_SHIFT & store.SUB_REVISION_LIMIT - 1
         name = _REVISION.pack(main, b"_", sub)
-        if change.id & store.TOMBSTONE:
+        if change.id & store.TOMBSTONE_BIT:
             yield name + _TOMBSTONE, kv_pb2.KeyValue(key=change.key).SerializeToString()
             continue
         kept = kv_pb2.KeyValue(
@@ -273,5 +295,5 @@ def _revisions(session: apsw.Connection, told: Told) -> Iterator[tuple[bytes, by
 
 
 def _leases(session: apsw.Connection) -> Iterator[tuple[bytes, bytes]]:
-    for lease_id, ttl_s in keyspace.granted(session):
+    for lease_id, ttl_s in keyspace.read_leases(session):
         yield _LEASE_ID.pack(lease_id), lease_pb2.Lease(ID=lease_id, TTL=ttl_s).SerializeToString()

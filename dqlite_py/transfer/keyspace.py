@@ -16,14 +16,16 @@ import apsw
 
 from dqlite_py.auth import tables
 from dqlite_py.backup import archive, encryption
-from dqlite_py.backup.scratch import folder
+from dqlite_py.backup.scratch import temporary_directory
 from dqlite_py.errors import StartRefused
 from dqlite_py.kv import compaction, leases, store
 from dqlite_py.pb import kv_pb2
-from dqlite_py.replica.catalog import PRIMARY
+from dqlite_py.replica.catalog import PRIMARY_DATABASE
 from dqlite_py.version import PRODUCT_VERSION
 
-REVISION_LIMIT: Final = store.EVERYTHING >> store.MAIN_SHIFT  # queries see no row beyond it
+REVISION_LIMIT: Final = (
+    store.UNBOUNDED_ID >> store.MAIN_REVISION_SHIFT
+)  # queries see no row beyond it
 _ROWS: Final = 1000  # per transaction and per fsync: a few megabytes
 _INSERT: Final = "INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)"
 # SQLite takes the other columns from the row that has the greatest id.
@@ -31,15 +33,17 @@ _ATTACH: Final = """INSERT INTO lease_keys SELECT lease, key FROM
     (SELECT key, lease, MAX(id) AS id FROM revisions GROUP BY key)
     WHERE id&1=0 AND lease IN (SELECT id FROM leases)"""
 
-Told = Callable[[int], Any]  # receives the number of rows processed since the last call
-Warn = Callable[[str], None]  # receives one line about data that could not be transferred exactly
+ProgressCallback = Callable[[int], Any]  # receives the number of rows processed since the last call
+WarningCallback = Callable[
+    [str], None
+]  # receives one line about data that could not be transferred exactly
 
 
 class TransferRefused(StartRefused):
     """An import or export failed. ``reason`` is one line that names the file."""
 
 
-class Change(NamedTuple):
+class KeyChange(NamedTuple):
     """A row of ``revisions``: one change of one key."""
 
     id: int
@@ -50,15 +54,15 @@ class Change(NamedTuple):
     value: bytes | None
 
 
-def change_from(pair: kv_pb2.KeyValue, main: int, sub: int, *, is_deletion: bool) -> Change:
+def change_from(pair: kv_pb2.KeyValue, main: int, sub: int, *, is_deletion: bool) -> KeyChange:
     """Convert one of etcd's key-value messages to the change at revision ``main``.``sub``."""
     if is_deletion:
-        return Change(store.row_id(main, sub, store.TOMBSTONE), pair.key, 0, 0, 0, None)
+        return KeyChange(store.row_id(main, sub, store.TOMBSTONE_BIT), pair.key, 0, 0, 0, None)
     numbers = pair.create_revision, pair.version, pair.lease
-    return Change(store.row_id(main, sub, 0), pair.key, *numbers, pair.value)
+    return KeyChange(store.row_id(main, sub, 0), pair.key, *numbers, pair.value)
 
 
-class Summary(NamedTuple):
+class KeyspaceSummary(NamedTuple):
     """The key count, lease count and revisions of a keyspace."""
 
     keys: int
@@ -68,7 +72,7 @@ class Summary(NamedTuple):
 
 
 @contextmanager
-def scratch(path: str) -> Iterator[str]:
+def work_directory(path: str) -> Iterator[str]:
     """Yield a temporary directory on the same disk as the output file ``path``.
 
     Raises TransferRefused if ``path`` exists, because a transfer never overwrites a file. Also
@@ -80,20 +84,20 @@ def scratch(path: str) -> Iterator[str]:
         raise TransferRefused(reason=f"{path} is there already: name a new file")
     beside = os.path.dirname(path) or "."
     try:
-        with folder(beside) as name:
+        with temporary_directory(beside) as name:
             yield name
     except (OSError, apsw.Error) as error:
-        found: BaseException = error
+        cause: BaseException = error
         # A failed rollback hides the original error.
-        while isinstance(found.__context__, apsw.Error):
-            found = found.__context__
-        said = found.strerror if isinstance(found, OSError) else found
-        raise TransferRefused(reason=f"{path} can not be written: {said}") from error
+        while isinstance(cause.__context__, apsw.Error):
+            cause = cause.__context__
+        detail = cause.strerror if isinstance(cause, OSError) else cause
+        raise TransferRefused(reason=f"{path} can not be written: {detail}") from error
 
 
 # --- import ---------------------------------------------------------------------------------------
 @contextmanager
-def created(folder: str) -> Iterator[apsw.Connection]:
+def create_keyspace(folder: str) -> Iterator[apsw.Connection]:
     """Yield a new, empty keyspace in a directory. Call ``save_snapshot`` after the block."""
     path = _path(folder)
     archive.create_database(path)
@@ -102,14 +106,16 @@ def created(folder: str) -> Iterator[apsw.Connection]:
         # Only the snapshot must be durable. But with much unsynced data on the disk, the fsync of a
         # running server's log would take a second.
         session.execute("PRAGMA synchronous=NORMAL")
-        store.create(session)
-        tables.create(session)
+        store.create_tables(session)
+        tables.create_tables(session)
         yield session
     finally:
         session.close()
 
 
-def fill(session: apsw.Connection, changes: Iterable[Change], told: Told) -> None:
+def insert_changes(
+    session: apsw.Connection, changes: Iterable[KeyChange], on_progress: ProgressCallback
+) -> None:
     """Store changes, which must be sorted by id. The iterator may query the earlier ones."""
     changes = iter(changes)
     while True:
@@ -117,34 +123,38 @@ def fill(session: apsw.Connection, changes: Iterable[Change], told: Told) -> Non
         with session:
             session.executemany(_INSERT, islice(changes, _ROWS))
         stored = session.total_changes() - before
-        told(stored)
+        on_progress(stored)
         if stored < _ROWS:
             return
 
 
-def add(session: apsw.Connection, changes: Iterable[Change]) -> None:
+def append_changes(session: apsw.Connection, changes: Iterable[KeyChange]) -> None:
     """Store further changes in one transaction."""
     with session:
         session.executemany(_INSERT, changes)
 
 
-def compare(session: apsw.Connection, expected: Iterable[Change], told: Told) -> None:
+def verify_changes(
+    session: apsw.Connection, expected: Iterable[KeyChange], on_progress: ProgressCallback
+) -> None:
     """Read back all stored changes, and raise TransferRefused unless they equal ``expected``."""
     stored = session.execute("SELECT * FROM revisions ORDER BY id")
     count = 0
     for change in expected:
         if next(stored, None) != change:
-            revision = change.id >> store.MAIN_SHIFT
+            revision = change.id >> store.MAIN_REVISION_SHIFT
             raise TransferRefused(reason=f"revision {revision} was not stored as it is: try again")
         count += 1
         if not count % _ROWS:
-            told(_ROWS)
-    told(count % _ROWS)
+            on_progress(_ROWS)
+    on_progress(count % _ROWS)
     if next(stored, None) is not None:
         raise TransferRefused(reason="more was stored than there is: try again")
 
 
-def finish(session: apsw.Connection, revision: int, compact_revision: int) -> Summary:
+def finish_import(
+    session: apsw.Connection, revision: int, compact_revision: int
+) -> KeyspaceSummary:
     """Complete an import: attach keys to their leases, and delete the compacted history.
 
     ``revision`` becomes the current revision if it is later than the last change.
@@ -152,45 +162,50 @@ def finish(session: apsw.Connection, revision: int, compact_revision: int) -> Su
     revision = max(revision, store.current_revision(session))
     with session:
         session.execute(_ATTACH)
-        store.set_meta(session, store.REVISION_FLOOR, revision)
+        store.set_meta(session, store.META_REVISION_FLOOR, revision)
         if compact_revision > 0:
-            compaction.schedule(session, compact_revision, store.NEVER_COMPACTED, revision)
+            compaction.set_compact_revision(
+                session, compact_revision, store.NEVER_COMPACTED, revision
+            )
     compact(session, compact_revision)
-    return summary(session)
+    return summarize(session)
 
 
 def compact(session: apsw.Connection, revision: int) -> None:
     """Delete the history that reads at ``revision`` or later do not need, as a server does."""
-    done, pace = revision <= 0, compaction.Pace()
+    done, pace = revision <= 0, compaction.CompactionStepSize()
     while not done:
         with session:
-            done = compaction.step(session, revision, pace)
+            done = compaction.run_compaction_step(session, revision, pace)
 
 
-def newest_change(session: apsw.Connection) -> int:
+def newest_change_revision(session: apsw.Connection) -> int:
     """Return the revision of the newest stored change, or 0 if there is none."""
-    return int(session.execute("SELECT IFNULL(MAX(id), 0) FROM revisions").get) >> store.MAIN_SHIFT
-
-
-def summary(session: apsw.Connection) -> Summary:
-    """Return the key count, lease count and revisions of a keyspace."""
-    return Summary(
-        store.count(session, b"\0", store.FROM_KEY, store.EVERYTHING),
-        len(leases.load(session)),
-        store.current_revision(session),
-        max(0, store.get_meta(session, store.COMPACT_REVISION, 0)),
+    return (
+        int(session.execute("SELECT IFNULL(MAX(id), 0) FROM revisions").get)
+        >> store.MAIN_REVISION_SHIFT
     )
 
 
-def save(folder: str, path: str) -> None:
+def summarize(session: apsw.Connection) -> KeyspaceSummary:
+    """Return the key count, lease count and revisions of a keyspace."""
+    return KeyspaceSummary(
+        store.count_keys(session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID),
+        len(leases.load_leases(session)),
+        store.current_revision(session),
+        max(0, store.get_meta(session, store.META_COMPACT_REVISION, 0)),
+    )
+
+
+def save_snapshot(folder: str, path: str) -> None:
     """Write the keyspace that ``create_keyspace`` built to ``path``, as a cluster snapshot."""
-    origin = archive.Origin(PRODUCT_VERSION, 0, 0, 0, time.time())
-    archive.write(path, origin, [archive.Source(PRIMARY, _path(folder))])
+    origin = archive.SnapshotOrigin(PRODUCT_VERSION, 0, 0, 0, time.time())
+    archive.write_snapshot(path, origin, [archive.DatabaseSource(PRIMARY_DATABASE, _path(folder))])
 
 
 # --- export ---------------------------------------------------------------------------------------
 @contextmanager
-def unpacked(
+def open_from_snapshot(
     snapshot: str, folder: str, identity_files: Sequence[str] = ()
 ) -> Iterator[apsw.Connection]:
     """Extract the keyspace of a snapshot into a directory, finish its compaction, and yield it.
@@ -198,37 +213,37 @@ def unpacked(
     ``identity_files`` hold the private keys for an encrypted snapshot.
     """
     path, identities = _path(folder), encryption.load_identities(identity_files)
-    with archive.Archive(snapshot, identities, scratch_dir=folder) as file:
+    with archive.SnapshotFileReader(snapshot, identities, scratch_dir=folder) as file:
         file.extract(file.manifest.databases[0], path)
     session = apsw.Connection(path)
     try:
         session.execute("PRAGMA synchronous=NORMAL")
-        if not store.exists(session):
-            store.create(session)
-        compact(session, store.get_meta(session, store.COMPACT_REVISION, 0))
+        if not store.has_tables(session):
+            store.create_tables(session)
+        compact(session, store.get_meta(session, store.META_COMPACT_REVISION, 0))
         yield session
     finally:
         session.close()
 
 
-def changes(session: apsw.Connection) -> Iterator[Change]:
+def read_changes(session: apsw.Connection) -> Iterator[KeyChange]:
     """Yield all key changes in revision order."""
-    return map(Change._make, session.execute("SELECT * FROM revisions ORDER BY id"))
+    return map(KeyChange._make, session.execute("SELECT * FROM revisions ORDER BY id"))
 
 
-def granted(session: apsw.Connection) -> list[tuple[int, int]]:
+def read_leases(session: apsw.Connection) -> list[tuple[int, int]]:
     """Return all leases as (id, TTL in seconds). A lease that is being revoked gets a TTL of 1."""
-    return [(lease, max(1, ttl_s)) for lease, ttl_s in leases.load(session)]
+    return [(lease, max(1, ttl_s)) for lease, ttl_s in leases.load_leases(session)]
 
 
-def count(session: apsw.Connection) -> int:
+def count_changes(session: apsw.Connection) -> int:
     """Return the number of key changes in a keyspace."""
-    found = store.first(session, "SELECT COUNT(*) FROM revisions")
-    assert found is not None
-    return int(found[0])
+    row = store.fetch_first_row(session, "SELECT COUNT(*) FROM revisions")
+    assert row is not None
+    return int(row[0])
 
 
-def keeping_up(path: str, told: Told) -> Told:
+def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCallback:
     """Wrap a progress callback so that it also syncs the file at ``path`` periodically.
 
     Otherwise one large sync at the end would stall the log of a server on the same disk.
@@ -241,12 +256,12 @@ def keeping_up(path: str, told: Told) -> Told:
         if rows >= _ROWS:
             rows = 0
             _sync(path)
-        told(count)
+        on_progress(count)
 
     return tell
 
 
-def publish(unfinished: str, path: str) -> None:
+def publish_file(unfinished: str, path: str) -> None:
     """Durably rename a finished file to ``path``. It holds secrets, so only its owner can read."""
     os.chmod(unfinished, 0o600)
     _sync(unfinished)

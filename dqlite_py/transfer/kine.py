@@ -22,10 +22,15 @@ import apsw
 
 from dqlite_py.kv import leases, store
 from dqlite_py.transfer import keyspace
-from dqlite_py.transfer.keyspace import Change, Summary, Told, TransferRefused
+from dqlite_py.transfer.keyspace import (
+    KeyChange,
+    KeyspaceSummary,
+    ProgressCallback,
+    TransferRefused,
+)
 
-MARKER: Final = b"compact_rev_key"
-APISERVER: Final = b"compact_rev_key_apiserver"
+COMPACT_MARKER_KEY: Final = b"compact_rev_key"
+APISERVER_COMPACT_KEY: Final = b"compact_rev_key_apiserver"
 # Returns the row count, the current revision and the compact revision.
 REVISIONS_QUERY: Final = """SELECT COUNT(*), MAX(id),
     (SELECT MAX(prev_revision) FROM kine WHERE name='compact_rev_key') FROM kine"""
@@ -34,7 +39,7 @@ _LEASE_KEYS: Final = 1000  # as many as kube-apiserver attaches to one lease
 _FIRST_LEASE: Final = int.from_bytes(b"kine") << 32  # shows operators where the leases came from
 
 
-class Row(NamedTuple):
+class KineRow(NamedTuple):
     """A row of kine's table, without the redundant column ``old_value``."""
 
     id: int
@@ -47,28 +52,28 @@ class Row(NamedTuple):
     value: bytes | None
 
     @property
-    def is_key(self) -> bool:
+    def is_key_change(self) -> bool:
         """Whether the row is a change of a key, rather than kine's own bookkeeping."""
         is_gap = self.deleted and not self.prev_revision and self.name.startswith(_GAP)
-        return not is_gap and self.name != MARKER
+        return not is_gap and self.name != COMPACT_MARKER_KEY
 
 
-COLUMNS: Final = (*Row._fields, "old_value")
+COLUMNS: Final = (*KineRow._fields, "old_value")
 
 
-class Table(Protocol):
+class KineTable(Protocol):
     """A consistent read view of kine's table, in any of its backends."""
 
     name: str  # for messages
-    rows: int
+    row_count: int
     revision: int
     compact_revision: int
 
-    def read(self) -> Iterator[Row]:
+    def read(self) -> Iterator[KineRow]:
         """Yield the rows in order of id."""
 
 
-def require_layout(name: str, columns: Collection[str]) -> None:
+def require_known_columns(name: str, columns: Collection[str]) -> None:
     """Raise TransferRefused unless the table has exactly kine's known columns."""
     if strange := set(columns) ^ set(COLUMNS):
         raise TransferRefused(
@@ -78,71 +83,73 @@ def require_layout(name: str, columns: Collection[str]) -> None:
 
 
 # --- import ---------------------------------------------------------------------------------------
-def take(table: Table, session: apsw.Connection, told: Told) -> Summary:
+def import_table(
+    table: KineTable, session: apsw.Connection, on_progress: ProgressCallback
+) -> KeyspaceSummary:
     """Fill an empty keyspace from kine's table and verify it. Progress counts each row twice."""
     if not 0 <= table.compact_revision <= table.revision < keyspace.REVISION_LIMIT:
         raise TransferRefused(
             reason=f"{table.name}: its revisions can not be: newest {table.revision}, "
             f"compacted {table.compact_revision}"
         )
-    keyspace.fill(session, _Changes(table, session).made(), told)
-    keyspace.compare(session, _Changes(table, session).made(), told)
-    return keyspace.finish(session, table.revision, table.compact_revision)
+    keyspace.insert_changes(session, _RowConverter(table, session).convert(), on_progress)
+    keyspace.verify_changes(session, _RowConverter(table, session).convert(), on_progress)
+    return keyspace.finish_import(session, table.revision, table.compact_revision)
 
 
-class _Changes:
+class _RowConverter:
     """Converts kine rows to key changes. It looks up earlier ones on disk, to bound memory."""
 
-    def __init__(self, table: Table, session: apsw.Connection) -> None:
+    def __init__(self, table: KineTable, session: apsw.Connection) -> None:
         self._table = table
         self._session = session
-        self._newest = store.NewestRows()
+        self._newest = store.LatestRowCache()
         # By TTL: the current lease, and its key count.
         self._leases: dict[int, tuple[int, int]] = {}
         self._granted = 0
 
-    def made(self) -> Iterator[Change]:
+    def convert(self) -> Iterator[KeyChange]:
         """Yield the changes in order, and create leases for them as needed."""
         for row in self._table.read():
-            if row.is_key:
+            if row.is_key_change:
                 yield self._change(row)
 
-    def _change(self, row: Row) -> Change:
+    def _change(self, row: KineRow) -> KeyChange:
         if row.deleted:
-            self._newest.forget(row.name)
-            change_id = store.row_id(row.id, 0, store.TOMBSTONE)
-            return Change(change_id, _key(row.name), 0, 0, 0, None)
+            self._newest.invalidate(row.name)
+            change_id = store.row_id(row.id, 0, store.TOMBSTONE_BIT)
+            return KeyChange(change_id, _key(row.name), 0, 0, 0, None)
         change_id, key, value = store.row_id(row.id, 0, 0), _key(row.name), row.value or b""
         if row.created:
             created, version = row.id, 1
         else:
-            before = self._newest.get(row.name) or store.find(
+            before = self._newest.get(row.name) or store.find_key(
                 self._session, key, change_id, with_value=False
             )
             created = row.create_revision or (before.create_revision if before else row.id)
             version = before.version + 1 if before else 2
-        if row.name == APISERVER:
-            version, value = _with_version(value)
+        if row.name == APISERVER_COMPACT_KEY:
+            version, value = _split_version(value)
         lease = self._lease(row.lease) if row.lease > 0 else 0
-        self._newest.note(store.Row(row.name, change_id, created, version, lease, None))
-        return Change(change_id, key, created, version, lease, value)
+        self._newest.record(store.KeyRow(row.name, change_id, created, version, lease, None))
+        return KeyChange(change_id, key, created, version, lease, value)
 
     def _lease(self, ttl_s: int) -> int:
         lease, keys = self._leases.get(ttl_s, (0, _LEASE_KEYS))
         if keys == _LEASE_KEYS:
             self._granted += 1
             lease, keys = _FIRST_LEASE + self._granted, 0
-            if not leases.exists(self._session, lease):
-                leases.grant(self._session, lease, ttl_s)
+            if not leases.lease_exists(self._session, lease):
+                leases.insert_lease(self._session, lease, ttl_s)
         self._leases[ttl_s] = lease, keys + 1
         return lease
 
 
 def _key(name: bytes) -> bytes:
-    return MARKER if name == APISERVER else name
+    return COMPACT_MARKER_KEY if name == APISERVER_COMPACT_KEY else name
 
 
-def _with_version(stored: bytes) -> tuple[int, bytes]:
+def _split_version(stored: bytes) -> tuple[int, bytes]:
     """Return the version and value of kube-apiserver's key. Older kines stored only the version."""
     version, bar, value = stored.partition(b"|")
     return int(version) if version.isdigit() else 0, value if bar else b"0"
@@ -156,35 +163,40 @@ _NOT_FIRST: Final = """SELECT id FROM revisions AS one WHERE EXISTS (SELECT 1 FR
 _FREE: Final = """SELECT main + 1 FROM (SELECT 0 AS main UNION ALL
     SELECT id >> :shift FROM revisions) AS taken WHERE NOT EXISTS (SELECT 1 FROM revisions
     WHERE id >= (main + 1) << :shift AND id < (main + 2) << :shift) ORDER BY main LIMIT 1"""
-_SHIFT: Final = {"shift": store.MAIN_SHIFT}
+_SHIFT: Final = {"shift": store.MAIN_REVISION_SHIFT}
 _BEFORE: Final = """SELECT id, create_revision, version, value FROM revisions
     WHERE key=? AND id<? ORDER BY id DESC LIMIT 1"""
 
 
-class Written(NamedTuple):
+class ExportedRow(NamedTuple):
     """A complete row for kine's table, including ``old_value``."""
 
-    row: Row
+    row: KineRow
     old_value: bytes | None
 
 
-def settle(session: apsw.Connection) -> int:
+def split_revisions(session: apsw.Connection) -> int:
     """Rewrite a keyspace to one change per revision, as kine needs. Return the compact revision.
 
     If keys were deleted together, as when a lease expires, those deletions and the history before
     them are compacted away. If keys were put together, all but one move to new revisions at the
     end, and all history is compacted. Kubernetes never puts keys together.
     """
-    if store.find(session, APISERVER, store.EVERYTHING, with_value=False) is not None:
-        raise TransferRefused(reason=f"kine keeps {APISERVER.decode()} for itself: delete that key")
-    compact_revision = max(0, store.get_meta(session, store.COMPACT_REVISION, 0))
+    if (
+        store.find_key(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False)
+        is not None
+    ):
+        raise TransferRefused(
+            reason=f"kine keeps {APISERVER_COMPACT_KEY.decode()} for itself: delete that key"
+        )
+    compact_revision = max(0, store.get_meta(session, store.META_COMPACT_REVISION, 0))
     compact_revision = max(compact_revision, _first(session, _TOGETHER))
     # The newest change may be compacted away, and the revision must not decrease.
-    store.set_meta(session, store.REVISION_FLOOR, store.current_revision(session))
-    _forget(session, compact_revision)
+    store.set_meta(session, store.META_REVISION_FLOOR, store.current_revision(session))
+    _compact(session, compact_revision)
     if _first(session, _TOGETHER):
         compact_revision = store.current_revision(session)
-        _forget(session, compact_revision)
+        _compact(session, compact_revision)
         with session:
             others = [row[0] for row in session.execute(_NOT_FIRST, _SHIFT)]
             for main, change_id in enumerate(others, compact_revision + 1):
@@ -199,44 +211,44 @@ def _first(session: apsw.Connection, query: str) -> int:
     return 0 if row is None else int(row[0])
 
 
-def _forget(session: apsw.Connection, compact_revision: int) -> None:
+def _compact(session: apsw.Connection, compact_revision: int) -> None:
     keyspace.compact(session, compact_revision)
     with session:  # kine keeps no deletion at the compact revision either
         session.execute(
-            "DELETE FROM revisions WHERE id<? AND id&1", (store.bound(compact_revision),)
+            "DELETE FROM revisions WHERE id<? AND id&1", (store.row_id_bound(compact_revision),)
         )
 
 
-def rows(session: apsw.Connection, compact_revision: int) -> Iterator[Written]:
+def export_rows(session: apsw.Connection, compact_revision: int) -> Iterator[ExportedRow]:
     """Yield kine's rows for a keyspace after ``split_revisions``: the marker, then the changes."""
     newest = _first(session, _FREE)
-    yield Written(Row(newest, MARKER, 1, 0, 0, compact_revision, 0, b""), None)
-    ttls = dict(keyspace.granted(session))
-    for change in keyspace.changes(session):
-        written = _written(session, change, ttls)
+    yield ExportedRow(KineRow(newest, COMPACT_MARKER_KEY, 1, 0, 0, compact_revision, 0, b""), None)
+    ttls = dict(keyspace.read_leases(session))
+    for change in keyspace.read_changes(session):
+        written = _export_row(session, change, ttls)
         newest = max(newest, written.row.id)
         yield written
     revision = store.current_revision(session)
     if newest < revision:  # the newest id is the current revision
-        yield Written(Row(revision, _GAP + b"%d" % revision, 0, 1, 0, 0, 0, None), None)
+        yield ExportedRow(KineRow(revision, _GAP + b"%d" % revision, 0, 1, 0, 0, 0, None), None)
 
 
-def _written(session: apsw.Connection, change: Change, ttls: dict[int, int]) -> Written:
-    main, name, value = change.id >> store.MAIN_SHIFT, change.key, change.value
-    earlier = store.first(session, _BEFORE, (name, change.id))
+def _export_row(session: apsw.Connection, change: KeyChange, ttls: dict[int, int]) -> ExportedRow:
+    main, name, value = change.id >> store.MAIN_REVISION_SHIFT, change.key, change.value
+    earlier = store.fetch_first_row(session, _BEFORE, (name, change.id))
     before, created_before, version_before, old_value = earlier or (0, 0, 0, None)
-    before >>= store.MAIN_SHIFT
-    if name == MARKER:
-        name = APISERVER
-        value = _behind_version(change.version, value)
-        old_value = _behind_version(version_before, old_value)
-    if change.id & store.TOMBSTONE:
-        return Written(Row(main, name, 0, 1, created_before, before, 0, None), old_value)
+    before >>= store.MAIN_REVISION_SHIFT
+    if name == COMPACT_MARKER_KEY:
+        name = APISERVER_COMPACT_KEY
+        value = _prefix_version(change.version, value)
+        old_value = _prefix_version(version_before, old_value)
+    if change.id & store.TOMBSTONE_BIT:
+        return ExportedRow(KineRow(main, name, 0, 1, created_before, before, 0, None), old_value)
     is_new = change.create_revision == main
     created, ttl_s = 0 if is_new else change.create_revision, ttls.get(change.lease, 0)
-    row = Row(main, name, int(is_new), 0, created, before, ttl_s, value)
-    return Written(row, old_value)
+    row = KineRow(main, name, int(is_new), 0, created, before, ttl_s, value)
+    return ExportedRow(row, old_value)
 
 
-def _behind_version(version: int, value: bytes | None) -> bytes | None:
+def _prefix_version(version: int, value: bytes | None) -> bytes | None:
     return None if value is None else b"%d|%s" % (version, value)

@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl, unquote
 
 from dqlite_py.transfer.keyspace import TransferRefused
 
-DATABASE: Final = "kubernetes"  # kine's default
+DEFAULT_DATABASE: Final = "kubernetes"  # kine's default
 K3S_SERVER_DIR: Final = "/var/lib/rancher/k3s/server"  # the working directory of k3s
 SQLITE_SCHEMES: Final = ("sqlite://", "litestream://")
 POSTGRESQL_SCHEMES: Final = ("postgres://", "postgresql://")
@@ -25,7 +25,7 @@ ETCD_SCHEMES: Final = ("http://", "https://", "unix://", "unixs://")
 _HOST_AND_PORT: Final = re.compile(r"(?:\[(?P<ipv6>.*)\]|(?P<host>[^:]*))(?::(?P<port>[0-9]*))?")
 
 
-class TlsFiles(NamedTuple):
+class DatastoreTlsFiles(NamedTuple):
     """k3s's ``--datastore-cafile``, ``-certfile`` and ``-keyfile``; empty if not given."""
 
     cafile: str = ""
@@ -75,7 +75,7 @@ class PostgreSqlEndpoint(NamedTuple):
     parameters: dict[str, str]  # libpq's connection parameters, mixed with server settings
 
 
-def postgresql(endpoint: str, tls: TlsFiles) -> PostgreSqlEndpoint:
+def parse_postgresql(endpoint: str, tls: DatastoreTlsFiles) -> PostgreSqlEndpoint:
     """Parse a ``postgres://`` endpoint. Raises TransferRefused."""
     scheme, _, address = endpoint.partition("://")
     match = _POSTGRESQL_URL.fullmatch(address or "postgres:postgres@localhost")
@@ -87,7 +87,9 @@ def postgresql(endpoint: str, tls: TlsFiles) -> PostgreSqlEndpoint:
         "password": unquote(password),
         "host": ",".join(unquote(host) for host, _ in hosts),
         "port": ",".join(port for _, port in hosts),
-        "dbname": unquote(match["path"] or DATABASE).lower(),  # kine creates it without quotes
+        "dbname": unquote(
+            match["path"] or DEFAULT_DATABASE
+        ).lower(),  # kine creates it without quotes
         "sslrootcert": tls.cafile,
         "sslcert": tls.certfile,
         "sslkey": tls.keyfile,
@@ -130,7 +132,7 @@ class MySqlEndpoint(NamedTuple):
     tls_mode: str  # "true", "false", "skip-verify" or "preferred"
 
 
-def mysql(endpoint: str, tls: TlsFiles) -> MySqlEndpoint:
+def parse_mysql(endpoint: str, tls: DatastoreTlsFiles) -> MySqlEndpoint:
     """Parse a ``mysql://`` endpoint. Raises TransferRefused.
 
     Only ``tls`` is read from the query. The other parameters tune Go's driver or the session, and
@@ -143,7 +145,7 @@ def mysql(endpoint: str, tls: TlsFiles) -> MySqlEndpoint:
         raise TransferRefused(reason=f"invalid endpoint; expected {_MYSQL_EXAMPLE}")
     user, _, password = (match["credentials"] or "").partition(":")
     network, address = match["network"] or "tcp", match["address"] or ""
-    database = unquote(match["database"] or DATABASE)
+    database = unquote(match["database"] or DEFAULT_DATABASE)
     # As bytes, because PyMySQL would encode a string in Latin-1.
     parameters = {"user": user or "root", "password": os.fsencode(password), "database": database}
     query = dict(parse_qsl(match["query"] or ""))

@@ -24,19 +24,19 @@ _FIRST_KEY, _RANGE_END = b"/", b"0"
 _PAGE_KEYS: Final = 200
 _INSERT: Final = "INSERT INTO kine VALUES(?, CAST(? AS TEXT), ?, 0, ?, ?, ?, ?, NULL)"
 
-Range = Callable[[rpc.RangeRequest], rpc.RangeResponse]
+RangeCall = Callable[[rpc.RangeRequest], rpc.RangeResponse]
 
 
-def download(name: str, call: Range, folder: str) -> str:
+def download_keys(name: str, call: RangeCall, directory: str) -> str:
     """Write the keys to a kine table in a new file in ``directory``, and return its path.
 
     The table is compacted at the revision of the listing. Raises TransferRefused.
     """
-    path = os.path.join(folder, "listing.db")
+    path = os.path.join(directory, "listing.db")
     first = call(rpc.RangeRequest(key=_FIRST_KEY, range_end=_RANGE_END, limit=_PAGE_KEYS))
     revision = first.header.revision
     with closing(apsw.Connection(path)) as connection, connection:
-        connection.execute(kine_sqlite.TABLE)
+        connection.execute(kine_sqlite.CREATE_TABLE_SQL)
         connection.executemany(_INSERT, _rows(first, call))
         count, newest = connection.execute("SELECT COUNT(*), MAX(id) FROM kine").get
         if count != first.count:
@@ -45,18 +45,18 @@ def download(name: str, call: Range, folder: str) -> str:
             )
         # The highest id is the table's revision, so the marker takes it unless a key has it.
         marker_id = 0 if newest == revision else revision
-        connection.execute(_INSERT, (marker_id, kine.MARKER, 1, 0, revision, 0, b""))
+        connection.execute(_INSERT, (marker_id, kine.COMPACT_MARKER_KEY, 1, 0, revision, 0, b""))
     return path
 
 
-def _rows(first: rpc.RangeResponse, call: Range) -> Iterator[tuple[Any, ...]]:
+def _rows(first: rpc.RangeResponse, call: RangeCall) -> Iterator[tuple[Any, ...]]:
     for pair in chain.from_iterable(page.kvs for page in _pages(first, call)):
         created = pair.create_revision == pair.mod_revision
         # kine reports a key's time to live as its lease id.
         yield pair.mod_revision, pair.key, created, pair.create_revision, 0, pair.lease, pair.value
 
 
-def _pages(page: rpc.RangeResponse, call: Range) -> Iterator[rpc.RangeResponse]:
+def _pages(page: rpc.RangeResponse, call: RangeCall) -> Iterator[rpc.RangeResponse]:
     revision = page.header.revision
     yield page
     while page.more and page.kvs:

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from dqlite_py.transfer import kine_endpoints
 from dqlite_py.transfer.keyspace import TransferRefused
-from dqlite_py.transfer.kine import REVISIONS_QUERY, Row, require_layout
-from dqlite_py.transfer.kine_endpoints import MySqlEndpoint, PostgreSqlEndpoint, TlsFiles
+from dqlite_py.transfer.kine import REVISIONS_QUERY, KineRow, require_known_columns
+from dqlite_py.transfer.kine_endpoints import DatastoreTlsFiles, MySqlEndpoint, PostgreSqlEndpoint
 
 SCHEMES: Final = (*kine_endpoints.POSTGRESQL_SCHEMES, kine_endpoints.MYSQL_SCHEME)
 CONNECT_TIMEOUT_S: Final = 10
@@ -31,7 +31,7 @@ _COLUMNS: Final = """SELECT column_name FROM information_schema.columns
     WHERE table_name='kine' AND table_schema={schema}"""
 
 
-class _Server:
+class _ServerTable:
     """kine's table on a database server, read within the connection's open transaction."""
 
     def __init__(self, name: str, connection: Any, row_name: str, schema: str) -> None:
@@ -46,26 +46,26 @@ class _Server:
                 raise TransferRefused(
                     reason=f"{name} is no database of kine's: it has no table kine"
                 )
-            require_layout(name, columns)
+            require_known_columns(name, columns)
             cursor.execute(REVISIONS_QUERY)
-            self.rows, revision, compact_revision = cursor.fetchone()
+            self.row_count, revision, compact_revision = cursor.fetchone()
         self.revision: int = revision or 0
         self.compact_revision: int = compact_revision or 0
 
-    def read(self) -> Iterator[Row]:
+    def read(self) -> Iterator[KineRow]:
         """Yield the rows in order of id; they are fetched as they are needed."""
         with self._unbuffered() as cursor:
             cursor.execute(self._read)
             while rows := cursor.fetchmany(_ROWS):
                 for row in rows:
                     # MariaDB returns a decimal for COALESCE of an unsigned column and 0.
-                    yield Row._make((*row[:2], *map(int, row[2:-1]), row[-1]))
+                    yield KineRow._make((*row[:2], *map(int, row[2:-1]), row[-1]))
 
     def _unbuffered(self) -> Any:
         raise AssertionError("each driver has its own")
 
 
-class _PostgreSql(_Server):
+class _PostgreSql(_ServerTable):
     def __init__(self, name: str, connection: Any) -> None:
         super().__init__(
             name, connection, "convert_to(name, 'UTF8')", "ANY(current_schemas(false))"
@@ -75,7 +75,7 @@ class _PostgreSql(_Server):
         return self._connection.cursor(name="rows")  # a named cursor is server-side
 
 
-class _MySql(_Server):
+class _MySql(_ServerTable):
     def __init__(self, name: str, connection: Any) -> None:
         super().__init__(name, connection, "CAST(name AS BINARY)", "DATABASE()")
 
@@ -84,13 +84,16 @@ class _MySql(_Server):
 
 
 @contextmanager
-def opened(endpoint: str, tls: TlsFiles) -> Iterator[_Server]:
+def open_table(endpoint: str, tls: DatastoreTlsFiles) -> Iterator[_ServerTable]:
     """Yield the table at an endpoint that starts with one of SCHEMES. Raises TransferRefused."""
     server: MySqlEndpoint | PostgreSqlEndpoint
     if endpoint.startswith(kine_endpoints.MYSQL_SCHEME):
-        server, driver = kine_endpoints.mysql(endpoint, tls), _driver("pymysql", "mysql")
+        server, driver = kine_endpoints.parse_mysql(endpoint, tls), _driver("pymysql", "mysql")
     else:
-        server, driver = kine_endpoints.postgresql(endpoint, tls), _driver("psycopg", "postgresql")
+        server, driver = (
+            kine_endpoints.parse_postgresql(endpoint, tls),
+            _driver("psycopg", "postgresql"),
+        )
     try:
         if isinstance(server, MySqlEndpoint):
             with closing(_connect_mysql(driver, server, tls)) as connection:
@@ -137,7 +140,7 @@ def _has_root_certificate() -> bool:
     return "PGSSLROOTCERT" in os.environ or os.path.exists(default)
 
 
-def _connect_mysql(driver: Any, server: MySqlEndpoint, tls: TlsFiles) -> Any:
+def _connect_mysql(driver: Any, server: MySqlEndpoint, tls: DatastoreTlsFiles) -> Any:
     requires_tls = server.tls_mode in ("true", "skip-verify")
     connection = driver.connect(
         **server.parameters,
@@ -151,7 +154,7 @@ def _connect_mysql(driver: Any, server: MySqlEndpoint, tls: TlsFiles) -> Any:
     return connection
 
 
-def _tls_context(tls: TlsFiles, *, verify: bool) -> ssl.SSLContext:
+def _tls_context(tls: DatastoreTlsFiles, *, verify: bool) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=tls.cafile or None)
         if tls.certfile:

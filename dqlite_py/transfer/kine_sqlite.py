@@ -13,10 +13,10 @@ from urllib.parse import quote
 import apsw
 
 from dqlite_py.backup import archive
-from dqlite_py.replica.space import NO_ROOM
+from dqlite_py.replica.space import NO_SPACE_ERRNOS
 from dqlite_py.transfer import etcd_file, keyspace, kine
-from dqlite_py.transfer.keyspace import Told, TransferRefused
-from dqlite_py.transfer.kine import REVISIONS_QUERY, Row, Written, require_layout
+from dqlite_py.transfer.keyspace import ProgressCallback, TransferRefused
+from dqlite_py.transfer.kine import REVISIONS_QUERY, ExportedRow, KineRow, require_known_columns
 
 # Names are bytes in etcd, but early kine versions used a column type that turns digits into
 # numbers. A row that was edited by hand may have a text value, or NULL where kine writes 0.
@@ -26,7 +26,7 @@ _READ: Final = """SELECT id, CAST(name AS BLOB), IFNULL(created, 0), IFNULL(dele
 _STORED: Final = """SELECT id, CAST(name AS BLOB), created, deleted, create_revision, prev_revision,
     lease, value, old_value FROM kine WHERE id=?"""
 _CHUNK_BYTES: Final = 1 << 20
-TABLE: Final = """CREATE TABLE kine(
+CREATE_TABLE_SQL: Final = """CREATE TABLE kine(
     id INTEGER PRIMARY KEY AUTOINCREMENT,
     name TEXT,
     created INTEGER,
@@ -49,7 +49,7 @@ INDEXES: Final = (
 _INSERT: Final = "INSERT INTO kine VALUES(?, CAST(? AS TEXT), ?, ?, ?, ?, ?, ?, ?)"
 
 
-class SqliteTable:
+class SqliteKineTable:
     """kine's table in an open SQLite file, read within one transaction for a consistent view."""
 
     def __init__(self, name: str, connection: apsw.Connection) -> None:
@@ -60,20 +60,20 @@ class SqliteTable:
         tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_schema")}
         if "kine" not in tables:
             raise TransferRefused(reason=_without_table(name, tables))
-        found = [row[1] for row in connection.execute("PRAGMA table_info(kine)")]
-        require_layout(name, found)
+        columns = [row[1] for row in connection.execute("PRAGMA table_info(kine)")]
+        require_known_columns(name, columns)
         damage = [row[0] for row in connection.execute("PRAGMA quick_check(1)")]
         if damage != ["ok"]:
             raise TransferRefused(reason=f"{name} is damaged: {damage[0]}")
         count, revision, compact_revision = next(connection.execute(REVISIONS_QUERY))
-        self.rows: int = count
+        self.row_count: int = count
         self.revision: int = revision or 0
         self.compact_revision: int = compact_revision or 0
 
-    def read(self) -> Iterator[Row]:
+    def read(self) -> Iterator[KineRow]:
         """Yield the rows in order of id."""
-        with judged(self.name):
-            yield from map(Row._make, self._connection.execute(_READ))
+        with translate_errors(self.name):
+            yield from map(KineRow._make, self._connection.execute(_READ))
 
 
 def _without_table(name: str, tables: set[str]) -> str:
@@ -83,7 +83,7 @@ def _without_table(name: str, tables: set[str]) -> str:
 
 
 @contextmanager
-def opened(path: str, folder: str) -> Iterator[SqliteTable]:
+def open_table(path: str, directory: str) -> Iterator[SqliteKineTable]:
     """Yield kine's table in a SQLite file, without modifying the file. Raises TransferRefused.
 
     A file that k3s has open is read in one transaction, which blocks no writer. Otherwise a copy in
@@ -95,20 +95,20 @@ def opened(path: str, folder: str) -> Iterator[SqliteTable]:
             reason=f"{path} is a data directory of dqlite: use `dqlite-py import dqlite {path}`"
         )
     in_use = os.path.exists(f"{path}-shm")
-    with judged(path):
-        source = f"file:{quote(path)}?mode=ro" if in_use else copied(path, folder)
+    with translate_errors(path):
+        source = f"file:{quote(path)}?mode=ro" if in_use else copy_database(path, directory)
         flags = apsw.SQLITE_OPEN_READONLY if in_use else apsw.SQLITE_OPEN_READWRITE
         connection = apsw.Connection(source, flags=flags | apsw.SQLITE_OPEN_URI)
     try:
-        with judged(path):
-            table = SqliteTable(path, connection)
+        with translate_errors(path):
+            table = SqliteKineTable(path, connection)
         yield table
     finally:
         connection.close()
 
 
 @contextmanager
-def judged(path: str) -> Iterator[None]:
+def translate_errors(path: str) -> Iterator[None]:
     """Convert errors from reading a SQLite file to TransferRefused with a one-line reason."""
     try:
         yield
@@ -126,48 +126,56 @@ def judged(path: str) -> Iterator[None]:
     except apsw.Error as error:
         raise TransferRefused(reason=f"{path} can not be used: {error}") from error
     except OSError as error:
-        if error.errno in NO_ROOM:
+        if error.errno in NO_SPACE_ERRNOS:
             raise
         raise TransferRefused(reason=f"{path} can not be used: {error.strerror}") from error
 
 
-def copied(path: str, folder: str) -> str:
+def copy_database(path: str, directory: str) -> str:
     """Copy a database with its WAL and journal into ``directory``, and return the copy's path."""
-    copy = os.path.join(folder, "state.db")
+    copy = os.path.join(directory, "state.db")
     before = os.stat(path)
     for ending in ("", "-wal", "-journal"):
         if not ending or os.path.exists(path + ending):
             with open(path + ending, "rb") as source, open(copy + ending, "wb") as target:
-                archive.write_paced(target, iter(partial(source.read, _CHUNK_BYTES), b""))
+                archive.write_with_periodic_sync(
+                    target, iter(partial(source.read, _CHUNK_BYTES), b"")
+                )
     after = os.stat(path)
     if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
         raise TransferRefused(reason=f"{path} was written to while it was read: try again")
     return copy
 
 
-def write(session: apsw.Connection, folder: str, path: str, told: Told) -> int:
+def export_keyspace(
+    session: apsw.Connection, directory: str, path: str, on_progress: ProgressCallback
+) -> int:
     """Write a keyspace to a new ``state.db`` for k3s, verify it, and return its row count."""
-    compact_revision = kine.settle(session)
-    unfinished = os.path.join(folder, "state.db")
+    compact_revision = kine.split_revisions(session)
+    unfinished = os.path.join(directory, "state.db")
     connection = apsw.Connection(unfinished)
     try:
-        told = keyspace.keeping_up(unfinished, told)
-        count = _write(connection, lambda: kine.rows(session, compact_revision), told)
+        on_progress = keyspace.with_periodic_sync(unfinished, on_progress)
+        count = _write(connection, lambda: kine.export_rows(session, compact_revision), on_progress)
     finally:
         connection.close()
-    keyspace.publish(unfinished, path)
+    keyspace.publish_file(unfinished, path)
     return count
 
 
-def _write(connection: apsw.Connection, rows: Callable[[], Iterator[Written]], told: Told) -> int:
+def _write(
+    connection: apsw.Connection,
+    rows: Callable[[], Iterator[ExportedRow]],
+    on_progress: ProgressCallback,
+) -> int:
     def bindings() -> Iterator[tuple[Any, ...]]:
         for row, old_value in rows():
-            told(1)
+            on_progress(1)
             yield (*row, old_value)
 
     connection.execute("PRAGMA synchronous=OFF")  # the file is synced once it is complete
     with connection:
-        connection.execute(TABLE)
+        connection.execute(CREATE_TABLE_SQL)
         connection.executemany(_INSERT, bindings())
         for index in INDEXES:
             connection.execute(f"CREATE {index}")
@@ -176,6 +184,6 @@ def _write(connection: apsw.Connection, rows: Callable[[], Iterator[Written]], t
         stored = next(connection.execute(_STORED, (row.id,)), None)
         if stored != (*row, old_value):
             raise TransferRefused(reason=f"revision {row.id} was not stored as it is: try again")
-        told(1)
+        on_progress(1)
         count += 1
     return count

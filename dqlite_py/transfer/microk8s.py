@@ -19,8 +19,8 @@ import yaml
 from dqlite_py.backup import archive
 from dqlite_py.transfer import kine_sqlite
 from dqlite_py.transfer.dqlite_client import DqliteFailure, connect
-from dqlite_py.transfer.keyspace import TransferRefused, Warn
-from dqlite_py.transfer.kine_sqlite import SqliteTable
+from dqlite_py.transfer.keyspace import TransferRefused, WarningCallback
+from dqlite_py.transfer.kine_sqlite import SqliteKineTable
 
 BACKEND_DIR: Final = "/var/snap/microk8s/current/var/kubernetes/backend"
 DATABASE: Final = "k8s"
@@ -29,7 +29,7 @@ _WAL_HEADER: Final = struct.Struct(">8xI20x")  # the page size
 _FRAME_HEADER_BYTES: Final = 24
 
 
-class Cluster(NamedTuple):
+class DqliteCluster(NamedTuple):
     """The addresses of some dqlite servers, and the certificate that they all share, if any."""
 
     addresses: Sequence[str]
@@ -37,7 +37,7 @@ class Cluster(NamedTuple):
     key: str = ""
 
 
-def cluster_in(directory: str) -> Cluster:
+def read_cluster(directory: str) -> DqliteCluster:
     """Return the cluster that a dqlite data directory belongs to. Raises TransferRefused."""
     path = os.path.join(directory, "cluster.yaml")
     try:
@@ -56,11 +56,13 @@ def cluster_in(directory: str) -> Cluster:
             "Name a server instead, as HOST:PORT with --cert and --key"
         )
     cert, key = (os.path.join(directory, name) for name in ("cluster.crt", "cluster.key"))
-    return Cluster(addresses, cert, key) if os.path.exists(cert) else Cluster(addresses)
+    return DqliteCluster(addresses, cert, key) if os.path.exists(cert) else DqliteCluster(addresses)
 
 
 @contextmanager
-def downloaded(cluster: Cluster, folder: str, warn: Warn) -> Iterator[SqliteTable]:
+def download_table(
+    cluster: DqliteCluster, directory: str, warn: WarningCallback
+) -> Iterator[SqliteKineTable]:
     """Yield the table in a dump of the leader's database, which is written to ``directory``.
 
     ``warn`` is called if the database has changed by the time the caller is done with the table.
@@ -68,13 +70,13 @@ def downloaded(cluster: Cluster, folder: str, warn: Warn) -> Iterator[SqliteTabl
     """
     tls = _tls_context(cluster) if cluster.cert else None
     leader = _find_leader(cluster.addresses, tls)
-    path = os.path.join(folder, DATABASE)
+    path = os.path.join(directory, DATABASE)
     try:
         with connect(leader, tls) as client:
             for suffix, chunks in zip(("", "-wal"), client.dump(DATABASE), strict=True):
                 with open(path + suffix, "wb") as file:
-                    archive.write_paced(file, chunks)
-        with _dump_opened(path, f"database {DATABASE} of {leader}") as table:
+                    archive.write_with_periodic_sync(file, chunks)
+        with _open_dump_copy(path, f"database {DATABASE} of {leader}") as table:
             yield table
         # Any server dumps what it has, however stale. Only a query proves that this one leads.
         with connect(leader, tls) as client:
@@ -92,35 +94,35 @@ def downloaded(cluster: Cluster, folder: str, warn: Warn) -> Iterator[SqliteTabl
 
 
 @contextmanager
-def dump_opened(path: str, folder: str) -> Iterator[SqliteTable]:
+def open_dump(path: str, directory: str) -> Iterator[SqliteKineTable]:
     """Yield the table in the files that the dqlite shell's ``.dump`` wrote, which stay unchanged.
 
     Raises TransferRefused.
     """
-    with kine_sqlite.judged(path):
-        copy = kine_sqlite.copied(path, folder)
+    with kine_sqlite.translate_errors(path):
+        copy = kine_sqlite.copy_database(path, directory)
     if not os.path.exists(f"{copy}-wal"):
         raise TransferRefused(
             reason=f"{path}-wal is missing. A dqlite dump is two files, and that one has the "
             "newest changes; copy both"
         )
-    with _dump_opened(copy, path) as table:
+    with _open_dump_copy(copy, path) as table:
         yield table
 
 
 @contextmanager
-def _dump_opened(path: str, name: str) -> Iterator[SqliteTable]:
+def _open_dump_copy(path: str, name: str) -> Iterator[SqliteKineTable]:
     """Yield the table in a dump, which is modified: the WAL is checkpointed."""
     frames = _count_frames(f"{path}-wal")
     with closing(apsw.Connection(path)) as connection:
-        with kine_sqlite.judged(name):
+        with kine_sqlite.translate_errors(name):
             # SQLite treats a damaged frame as the end of the WAL, and silently loses the rest.
             _, valid_frames, _ = connection.execute("PRAGMA wal_checkpoint").get
             if max(valid_frames, 0) != frames:
                 raise TransferRefused(
                     reason=f"{name}: its write-ahead log is damaged or truncated. Dump it again"
                 )
-            table = SqliteTable(name, connection)
+            table = SqliteKineTable(name, connection)
         yield table
 
 
@@ -135,7 +137,7 @@ def _count_frames(path: str) -> int | None:
     return None if rest else int(frames)
 
 
-def _tls_context(cluster: Cluster) -> ssl.SSLContext:
+def _tls_context(cluster: DqliteCluster) -> ssl.SSLContext:
     """Return a context that presents the cluster's certificate and trusts only that one."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # the shared certificate names only the first node

@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 import lz4.block
 
 from dqlite_py.errors import DiskFull, InvariantBroken
-from dqlite_py.vfs.sums import page_sum
+from dqlite_py.vfs.sums import page_checksum
 from dqlite_py.vfs.wal import (
     CHECKPOINT_LOCK,
     FIRST_READ_LOCK,
-    LOST,
+    LOST_PAGE,
     NO_LIMIT,
-    READ_LOCKS,
+    READ_LOCK_COUNT,
     WRITE_LOCK,
     VirtualWal,
     WalIndex,
@@ -36,12 +36,12 @@ _HEADER = struct.Struct("<BxHIII")
 # length, with a flag if it is a delta to the previous image.
 _DELTAS = struct.Struct("<BxHII")
 _DELTA = struct.Struct("<III")
-_ON_IMAGE_BEFORE: Final = 1 << 31
+_IS_DELTA: Final = 1 << 31
 
-THINNED_FRAMES: Final = 256  # new frames from which a scan for superseded pages pays off
-_MOVED_FRAMES_MAX: Final = 1 << 14  # moving this many blocks readers for a few milliseconds
+MIN_FRAMES_TO_PRUNE: Final = 256  # new frames from which a scan for superseded pages pays off
+_MAX_MOVED_FRAMES: Final = 1 << 14  # moving this many blocks readers for a few milliseconds
 
-Before = Callable[[int], bytes]
+PreviousPageReader = Callable[[int], bytes]
 """A function that returns a page's image before a commit, or no bytes if it is unknown."""
 
 
@@ -68,19 +68,19 @@ class LargeCommit(NamedTuple):
     wal: VirtualWal
     page_count: int
     frames: list[int]
-    forgotten: int
+    dropped_frames: int
 
-    def batch(self, start: int, end: int) -> FrameBatch:
+    def read_batch(self, start: int, end: int) -> FrameBatch:
         """Return the changed pages [start, end) of this commit as a batch. Writer thread only."""
         wal = self.wal
-        moved = wal.forgotten - self.forgotten
+        moved = wal.dropped_frames - self.dropped_frames
         places = [at - moved for at in self.frames[start:end]]
-        pages = tuple((wal.numbers[at], wal.image(at)) for at in places)
+        pages = tuple((wal.page_numbers[at], wal.read_page(at)) for at in places)
         return FrameBatch(wal.page_size, self.page_count, pages)
 
 
-def capture(
-    wal: VirtualWal, first: int, max_frame: int, large: int = NO_LIMIT
+def capture_commit(
+    wal: VirtualWal, first: int, max_frame: int, max_batch_frames: int = NO_LIMIT
 ) -> FrameBatch | LargeCommit:
     """Return the pages changed by the single commit in frames [first, max_frame), from 0.
 
@@ -91,22 +91,24 @@ def capture(
     """
     sizes = wal.commit_sizes[first:max_frame]
     page_count = sizes.pop()
-    if not page_count or any(sizes) or max_frame > len(wal.images):
+    if not page_count or any(sizes) or max_frame > len(wal.page_images):
         raise InvariantBroken(detail=f"frames {first}..{max_frame} are not exactly one commit")
-    if max_frame - first > large or wal.overflowing:
-        places = wal.newest_between(first, max_frame)
-        commit = LargeCommit(wal, page_count, places, wal.forgotten)
-        return commit if max_frame - first > large else commit.batch(0, max_frame)
-    pages = dict(zip(wal.numbers[first:max_frame], wal.images[first:max_frame], strict=True))
+    if max_frame - first > max_batch_frames or wal.overflow_frames:
+        places = wal.latest_frames_between(first, max_frame)
+        commit = LargeCommit(wal, page_count, places, wal.dropped_frames)
+        return commit if max_frame - first > max_batch_frames else commit.read_batch(0, max_frame)
+    pages = dict(
+        zip(wal.page_numbers[first:max_frame], wal.page_images[first:max_frame], strict=True)
+    )
     return FrameBatch(wal.page_size, page_count, tuple(pages.items()))  # type: ignore[arg-type]
 
 
-def inject(
+def inject_frames(
     wal: VirtualWal,
     index: WalIndex,
     batch: FrameBatch,
-    ahead: int = 0,
-    kept: int = NO_LIMIT,
+    staged_frames: int = 0,
+    max_memory_frames: int = NO_LIMIT,
     *,
     is_last: bool = True,
     is_committed: bool = True,
@@ -130,28 +132,28 @@ def inject(
     if not index.try_lock(WRITE_LOCK):
         raise InvariantBroken(detail="pages arrive while a local write transaction is open")
     try:
-        first = index.max_frame + ahead
-        wal.drop_from(first)
-        if len(wal.images) != first:
-            raise InvariantBroken(detail=f"WAL of {len(wal.images)} frames, index of {first}")
+        first = index.max_frame + staged_frames
+        wal.truncate_frames(first)
+        if len(wal.page_images) != first:
+            raise InvariantBroken(detail=f"WAL of {len(wal.page_images)} frames, index of {first}")
         numbers, images = zip(*batch.pages, strict=True)
         count = len(numbers)
         try:
-            wal.add(numbers, images, max(0, kept - ahead))
+            wal.append_frames(numbers, images, max(0, max_memory_frames - staged_frames))
         except DiskFull:
             if not is_committed:
                 raise
-            wal.add(numbers, images, count)
+            wal.append_frames(numbers, images, count)
         index.append(first + 1, numbers)
         if is_last:
             wal.commit_sizes[-1] = batch.page_count
             index.publish(first + count, batch.page_count)
-        return ahead + count
+        return staged_frames + count
     finally:
         index.unlock(WRITE_LOCK)
 
 
-def forget_saved(wal: VirtualWal, index: WalIndex, *, briefly: bool = True) -> bool:
+def drop_checkpointed_frames(wal: VirtualWal, index: WalIndex, *, limit_pause: bool = True) -> bool:
     """Remove the checkpointed frames from the WAL. Return False if that is not possible now.
 
     The remaining frames move to the start of the WAL while readers wait. With ``limit_pause``, only
@@ -159,48 +161,50 @@ def forget_saved(wal: VirtualWal, index: WalIndex, *, briefly: bool = True) -> b
     which takes 0.1 s per gigabyte. The WAL must have no staged frames. Raises InvariantBroken if a
     local write transaction is open.
     """
-    if len(wal.images) - wal.saved > max(_MOVED_FRAMES_MAX, 0 if briefly else wal.saved):
+    if len(wal.page_images) - wal.checkpointed_frames > max(
+        _MAX_MOVED_FRAMES, 0 if limit_pause else wal.checkpointed_frames
+    ):
         return False
     if not index.try_lock(WRITE_LOCK):  # pragma: no cover - defensive
         raise InvariantBroken(detail="WAL restart while a local write transaction is open")
     locked = [(WRITE_LOCK, 1)]
     try:
-        for lock in (CHECKPOINT_LOCK, 1), (FIRST_READ_LOCK, READ_LOCKS):
+        for lock in (CHECKPOINT_LOCK, 1), (FIRST_READ_LOCK, READ_LOCK_COUNT):
             if not index.try_lock(*lock):
                 return False
             locked.append(lock)
-        max_frame, page_count = index.end()
-        wal.drop_from(max_frame)
+        max_frame, page_count = index.frame_and_page_count()
+        wal.truncate_frames(max_frame)
         # Do both in this order and before readers resume, or a reader would get the wrong frame.
-        wal.forget_saved()
-        index.begin_anew(wal.numbers, page_count)
+        wal.drop_checkpointed()
+        index.restart(wal.page_numbers, page_count)
         return True
     finally:
         for lock in reversed(locked):
             index.unlock(*lock)
 
 
-def forget_superseded(wal: VirtualWal, index: WalIndex, first: int, end: int) -> None:
+def prune_superseded_pages(wal: VirtualWal, index: WalIndex, first: int, end: int) -> None:
     """Free the page images in frames [first, end) that a later frame in that range supersedes.
 
     Nothing is freed while a read is running; later reads see all of these frames. The caller
     ensures that the frames are committed, and that no checkpoint ends inside the range.
     """
     locked: list[tuple[int, int]] = []
-    if end - wal.thinned < THINNED_FRAMES:
+    if end - wal.pruned_up_to < MIN_FRAMES_TO_PRUNE:
         return
     try:
-        for lock in (WRITE_LOCK, 1), (FIRST_READ_LOCK, READ_LOCKS):
+        for lock in (WRITE_LOCK, 1), (FIRST_READ_LOCK, READ_LOCK_COUNT):
             if not index.try_lock(*lock):
                 return
             locked.append(lock)
-        wal.forget_superseded(first, end)
+        wal.prune_superseded(first, end)
     finally:
         for lock in reversed(locked):
             index.unlock(*lock)
 
 
-def rollback(wal: VirtualWal, index: WalIndex, max_frame: int, page_count: int) -> None:
+def roll_back_frames(wal: VirtualWal, index: WalIndex, max_frame: int, page_count: int) -> None:
     """Truncate the WAL and the wal-index to the first ``max_frame`` frames.
 
     ``page_count`` is the database size in pages at that frame. Every connection that runs SQL must
@@ -210,13 +214,13 @@ def rollback(wal: VirtualWal, index: WalIndex, max_frame: int, page_count: int) 
     Raises InvariantBroken if a reader or writer is active, or if ``max_frame`` is beyond the
     wal-index or before the checkpointed frames.
     """
-    if not wal.saved <= max_frame <= index.max_frame:
+    if not wal.checkpointed_frames <= max_frame <= index.max_frame:
         raise InvariantBroken(detail=f"rollback from {index.max_frame} up to {max_frame}")
     if not index.try_lock(WRITE_LOCK):
         raise InvariantBroken(detail="rollback while a local write transaction is open")
     try:
         index.rewind(max_frame, page_count)
-        wal.drop_from(max_frame)
+        wal.truncate_frames(max_frame)
     finally:
         index.unlock(WRITE_LOCK)
 
@@ -238,43 +242,43 @@ def encode(batch: FrameBatch, acceleration: int = 1) -> bytes:
     return header + packed
 
 
-def encode_deltas(batch: FrameBatch, before: Before) -> bytes:
+def encode_deltas(batch: FrameBatch, read_previous: PreviousPageReader) -> bytes:
     """Encode ``batch`` as deltas, which only a member with the previous pages can decode."""
     compress = lz4.block.compress
     page_size, page_count, pages = batch
     parts = [_DELTAS.pack(DELTAS_LZ4, page_size.bit_length() - 1, page_count, len(pages))]
     for number, image in pages:
-        old = before(number)
+        old = read_previous(number)
         if old:
             delta = compress(image, store_size=False, dict=old)
-            length = len(delta) | _ON_IMAGE_BEFORE
+            length = len(delta) | _IS_DELTA
         else:
             delta = compress(image, store_size=False)
             length = len(delta)
-        parts += _DELTA.pack(number, page_sum(number, image), length), delta
+        parts += _DELTA.pack(number, page_checksum(number, image), length), delta
     return b"".join(parts)
 
 
-def _decode_deltas(data: bytes, before: Before) -> FrameBatch:
+def _decode_deltas(data: bytes, read_previous: PreviousPageReader) -> FrameBatch:
     _, size_bits, page_count, count = _DELTAS.unpack_from(data)
     page_size, at, view = 1 << size_bits, _DELTAS.size, memoryview(data)
     decompress, pages = lz4.block.decompress, []
     for _ in range(count):
         number, expected, length = _DELTA.unpack_from(data, at)
         at += _DELTA.size
-        end = at + (length & ~_ON_IMAGE_BEFORE)
-        old = before(number) if length & _ON_IMAGE_BEFORE else b""
+        end = at + (length & ~_IS_DELTA)
+        old = read_previous(number) if length & _IS_DELTA else b""
         try:
             if old:
                 image = decompress(view[at:end], uncompressed_size=page_size, dict=old)
-            elif length & _ON_IMAGE_BEFORE:
-                image = LOST
+            elif length & _IS_DELTA:
+                image = LOST_PAGE
             else:
                 image = decompress(view[at:end], uncompressed_size=page_size)
         except lz4.block.LZ4BlockError:
-            image = LOST
-        if len(image) != page_size or page_sum(number, image) != expected:
-            image = LOST
+            image = LOST_PAGE
+        if len(image) != page_size or page_checksum(number, image) != expected:
+            image = LOST_PAGE
         pages.append((number, image))
         at = end
     if at != len(data) or not pages:
@@ -287,7 +291,7 @@ def has_deltas(data: bytes) -> bool:
     return data[0] == DELTAS_LZ4
 
 
-def work_bytes(data: bytes) -> int:
+def decode_cost_bytes(data: bytes) -> int:
     """Estimate the cost of decoding a batch, as the equivalent bytes of compressed full pages."""
     if data[0] != DELTAS_LZ4:
         return len(data)
@@ -295,17 +299,17 @@ def work_bytes(data: bytes) -> int:
     return max(len(data), count << size_bits >> 1)
 
 
-def page_size_of(data: bytes) -> int:
+def encoded_page_size(data: bytes) -> int:
     """Return the page size of an encoded batch, in bytes."""
     size_bits: int = _DELTAS.unpack_from(data)[1]
     return 1 << size_bits
 
 
-def _nothing_before(_number: int) -> bytes:
+def _no_previous_page(_number: int) -> bytes:
     return b""
 
 
-def decode(data: bytes, before: Before = _nothing_before) -> FrameBatch:
+def decode(data: bytes, read_previous: PreviousPageReader = _no_previous_page) -> FrameBatch:
     """Decode the result of ``encode`` or ``encode_deltas``. Deltas need ``read_previous``.
 
     A page is LOST_PAGE if ``read_previous`` does not return the image that its delta is based on.
@@ -314,7 +318,7 @@ def decode(data: bytes, before: Before = _nothing_before) -> FrameBatch:
     """
     if len(data) >= _DELTAS.size and data[0] == DELTAS_LZ4:
         try:
-            return _decode_deltas(data, before)
+            return _decode_deltas(data, read_previous)
         except struct.error as error:
             raise InvariantBroken(detail=f"frame batch that is not whole: {error}") from error
     if len(data) < _HEADER.size or data[0] != FULL_IMAGES_LZ4:

@@ -6,19 +6,19 @@ import struct
 
 from dqlite_py.errors import StartRefused
 
-HEADER_BYTES = 100
+DATABASE_HEADER_BYTES = 100
 PAGE_SIZES = tuple(512 << shift for shift in range(8))
 _MAGIC = b"SQLite format 3\0"
 _WAL_FORMAT = 2
 _LEAF_TABLE = 0x0D
 # Values of the header's incremental vacuum field, which also stores the foreign key default. SQLite
 # treats any nonzero value as "on". Databases created before clients could choose have the first.
-_KEYS_HOLD, _KEYS_AS_ASKED = 1, 2
+_FOREIGN_KEYS_ON, _FOREIGN_KEYS_OFF = 1, 2
 # A constant instead of the running library's version, so that all members build the same bytes.
 _WRITER_VERSION = 3_050_000
 
 
-def genesis_image(page_size: int, *, keys_hold: bool = False) -> bytes:
+def empty_database_image(page_size: int, *, foreign_keys: bool = False) -> bytes:
     """Return an empty one-page database in WAL format, with the same bytes on every machine.
 
     ``page_size`` is in bytes and must be a power of two from 512 to 65536; otherwise StartRefused
@@ -41,19 +41,19 @@ def genesis_image(page_size: int, *, keys_hold: bool = False) -> bytes:
     # shrink in small steps.
     largest_root_page = 1
     struct.pack_into(">I", page, 52, largest_root_page)
-    struct.pack_into(">I", page, 64, _KEYS_HOLD if keys_hold else _KEYS_AS_ASKED)
+    struct.pack_into(">I", page, 64, _FOREIGN_KEYS_ON if foreign_keys else _FOREIGN_KEYS_OFF)
     struct.pack_into(">II", page, 92, change_counter, _WRITER_VERSION)
     cell_area_start = page_size & 0xFFFF  # 65536 is stored as 0
-    struct.pack_into(">BHHHB", page, HEADER_BYTES, _LEAF_TABLE, 0, 0, cell_area_start, 0)
+    struct.pack_into(">BHHHB", page, DATABASE_HEADER_BYTES, _LEAF_TABLE, 0, 0, cell_area_start, 0)
     return bytes(page)
 
 
-def page_size_of(first_bytes: bytes) -> int | None:
+def page_size_from_header(first_bytes: bytes) -> int | None:
     """Return the page size in a database header, or None if it is not a WAL-format database.
 
     ``first_bytes`` are the first 100 bytes of the file.
     """
-    if len(first_bytes) < HEADER_BYTES or not first_bytes.startswith(_MAGIC):
+    if len(first_bytes) < DATABASE_HEADER_BYTES or not first_bytes.startswith(_MAGIC):
         return None
     if first_bytes[18] != _WAL_FORMAT or first_bytes[19] != _WAL_FORMAT:
         return None
@@ -61,11 +61,11 @@ def page_size_of(first_bytes: bytes) -> int | None:
     return 65536 if stored == 1 else stored
 
 
-def page_count_of(first_bytes: bytes) -> int:
+def page_count_from_header(first_bytes: bytes) -> int:
     """Return the database size in pages that the header records (offset 28)."""
     return int.from_bytes(first_bytes[28:32], "big")
 
 
-def keys_hold(first_bytes: bytes) -> bool:
+def enforces_foreign_keys(first_bytes: bytes) -> bool:
     """Return whether a database header says that foreign keys are enforced by default."""
-    return int.from_bytes(first_bytes[64:68], "big") == _KEYS_HOLD
+    return int.from_bytes(first_bytes[64:68], "big") == _FOREIGN_KEYS_ON

@@ -14,36 +14,36 @@ import apsw
 
 from dqlite_py.crc32 import crc32
 
-UNKNOWN: Final = 0  # never the checksum of a page
+UNKNOWN_CHECKSUM: Final = 0  # never the checksum of a page
 
 
-def page_sum(number: int, page: bytes | memoryview) -> int:
+def page_checksum(number: int, page: bytes | memoryview) -> int:
     """Return the nonzero CRC-32 of a page, seeded with its number to detect misplaced pages."""
     return crc32(page, number) or 1
 
 
-class ImageSums:
+class StreamingChecksums:
     """Computes the page checksums of a database file from a stream of its bytes."""
 
     def __init__(self, page_size: int) -> None:
-        self.sums: array[int] = array("I")
+        self.checksums: array[int] = array("I")
         self._page_size = page_size
         self._crc = self._length = 0  # of the current, incomplete page
 
     def finish(self) -> array[int]:
         """Return all checksums, including one for an incomplete last page."""
-        return self.sums + array("I", [self._crc or 1]) if self._length else self.sums
+        return self.checksums + array("I", [self._crc or 1]) if self._length else self.checksums
 
-    def add(self, data: bytes) -> None:
+    def update(self, data: bytes) -> None:
         """Process the next bytes of the file, which need not end at a page boundary."""
         view, at = memoryview(data), 0
         while at < len(view):
-            piece = view[at : at + self._page_size - self._length]
-            self._crc = crc32(piece, self._crc if self._length else len(self.sums) + 1)
-            self._length += len(piece)
-            at += len(piece)
+            chunk = view[at : at + self._page_size - self._length]
+            self._crc = crc32(chunk, self._crc if self._length else len(self.checksums) + 1)
+            self._length += len(chunk)
+            at += len(chunk)
             if self._length == self._page_size:
-                self.sums.append(self._crc or 1)
+                self.checksums.append(self._crc or 1)
                 self._length = 0
 
 
@@ -54,10 +54,10 @@ class DamagedPageError(apsw.CorruptError):
 
     def __init__(self, number: int) -> None:
         super().__init__(f"page {number} is not what was written there")
-        self.number = number
+        self.page_number = number
 
 
-class PageSums:
+class PageChecksums:
     """The checksum of each page of one database file, shared by all of its connections.
 
     No lock is needed. A checkpoint writes pages while other threads read, but SQLite's locking
@@ -68,13 +68,15 @@ class PageSums:
     def __init__(self, page_size: int, known: array[int] | None = None) -> None:
         """``known`` has the checksum of each page from the first on, or UNKNOWN_CHECKSUM."""
         self._page_size = page_size
-        self.sums: array[int] = array("I") if known is None else known
-        self._written = 0  # 0 if there is none
+        self.checksums: array[int] = array("I") if known is None else known
+        self._page_being_written = 0  # 0 if there is none
         self._unreliable: set[int] = set()  # invalidated pages that have not been written since
         self._unsynced: list[int] = []  # pages written since the file was last synced
-        self.unsaved: set[int] = set()  # pages whose checksums changed since they were last stored
+        self.unsaved_pages: set[int] = (
+            set()
+        )  # pages whose checksums changed since they were last stored
 
-    def guard(self, file: apsw.VFSFile) -> None:
+    def attach_to_file(self, file: apsw.VFSFile) -> None:
         """Wrap the methods of ``file`` to verify the pages read and checksum the pages written.
 
         SQLite reads the end of a long value without its page cache, so a read may cover part of a
@@ -88,22 +90,22 @@ class PageSums:
                 data = read(amount, offset)
                 number = offset // page_size + 1
                 try:
-                    if self.sums[number - 1] == crc32(data, number):
+                    if self.checksums[number - 1] == crc32(data, number):
                         return data
                 except IndexError:  # the page has no checksum
                     return data
-                return self._once_more(read, number) if self.has(number) else data
+                return self._reread(read, number) if self.has_checksum(number) else data
             if amount < page_size <= offset:
                 at = offset % page_size
                 return checked_read(page_size, offset - at)[at : at + amount]
             data = read(amount, offset)
-            self.check(data, offset, amount)
+            self.verify(data, offset, amount)
             return data
 
-        for name, method in (("xRead", checked_read), *self._noting_changes(file)):
+        for name, method in (("xRead", checked_read), *self._tracking_methods(file)):
             setattr(file, name, method)
 
-    def _noting_changes(self, file: apsw.VFSFile) -> list[tuple[str, Callable[..., None]]]:
+    def _tracking_methods(self, file: apsw.VFSFile) -> list[tuple[str, Callable[..., None]]]:
         """Return wrapped write, sync and truncate methods for ``file`` that update the checksums.
 
         After a failed write or sync, the checksums of all unsynced pages are invalidated.
@@ -115,8 +117,8 @@ class PageSums:
             number, rest = divmod(offset, page_size)
             if rest or len(data) != page_size:  # pragma: no cover - defensive
                 raise apsw.IOError(f"{len(data)} bytes written at {offset}: not a page")
-            self._written = number + 1
-            self.note(number + 1, page_sum(number + 1, data))
+            self._page_being_written = number + 1
+            self.set_checksum(number + 1, page_checksum(number + 1, data))
             self._unsynced.append(number + 1)
             try:
                 write(data, offset)
@@ -124,7 +126,7 @@ class PageSums:
                 self._forget_unsynced()
                 raise
             finally:
-                self._written = 0
+                self._page_being_written = 0
 
         def noted_sync(flags: int) -> None:
             try:
@@ -135,16 +137,16 @@ class PageSums:
             self._unsynced.clear()
 
         def noted_truncate(size: int) -> None:
-            self.cut(size // page_size)
+            self.truncate(size // page_size)
             truncate(size)
 
         return [("xWrite", summed_write), ("xSync", noted_sync), ("xTruncate", noted_truncate)]
 
     def _forget_unsynced(self) -> None:
-        self.forget(self._unsynced)
+        self.invalidate(self._unsynced)
         self._unsynced.clear()
 
-    def _once_more(self, read: Callable[[int, int], bytes], number: int) -> bytes:
+    def _reread(self, read: Callable[[int, int], bytes], number: int) -> bytes:
         """Read a page again after a checksum mismatch. Raises DamagedPageError if it still differs.
 
         A new connection reads the first page from the file before SQLite opens the WAL, and then
@@ -152,13 +154,13 @@ class PageSums:
         content is accepted.
         """
         # Sampled first: the write may end during the read.
-        page_size, written = self._page_size, self._written
+        page_size, written = self._page_size, self._page_being_written
         data = read(page_size, (number - 1) * page_size)
-        if number not in (written, self._written):
-            self.check(data, (number - 1) * page_size, page_size)
+        if number not in (written, self._page_being_written):
+            self.verify(data, (number - 1) * page_size, page_size)
         return data
 
-    def check(self, data: bytes, offset: int, length: int) -> None:
+    def verify(self, data: bytes, offset: int, length: int) -> None:
         """Verify ``data``, the result of reading ``length`` bytes from the page at ``offset`` on.
 
         Raises DamagedPageError for a page that differs from its checksum. That includes a page that
@@ -166,32 +168,32 @@ class PageSums:
         """
         view, page_size, first = memoryview(data), self._page_size, offset // self._page_size
         # A copy, because another thread may truncate them.
-        known = self.sums[first : first + length // page_size]
+        known = self.checksums[first : first + length // page_size]
         for place, expected in enumerate(known):
             number, at = first + place + 1, place * page_size
-            if expected not in (page_sum(number, view[at : at + page_size]), UNKNOWN):
+            if expected not in (page_checksum(number, view[at : at + page_size]), UNKNOWN_CHECKSUM):
                 raise DamagedPageError(number)
 
-    def note(self, number: int, found: int) -> None:
+    def set_checksum(self, number: int, checksum: int) -> None:
         """Set the expected checksum of page ``number``."""
-        sums = self.sums
-        if number > len(sums):
-            sums.frombytes(bytes((number - len(sums)) * sums.itemsize))
-        sums[number - 1] = found
+        checksums = self.checksums
+        if number > len(checksums):
+            checksums.frombytes(bytes((number - len(checksums)) * checksums.itemsize))
+        checksums[number - 1] = checksum
         self._unreliable.discard(number)
-        self.unsaved.add(number)
+        self.unsaved_pages.add(number)
 
-    def has(self, number: int) -> bool:
+    def has_checksum(self, number: int) -> bool:
         """Return whether the checksum of page ``number`` is known."""
-        return number <= len(self.sums) and self.sums[number - 1] != UNKNOWN
+        return number <= len(self.checksums) and self.checksums[number - 1] != UNKNOWN_CHECKSUM
 
-    def know(self, page_count: int) -> bool:
+    def covers_pages(self, page_count: int) -> bool:
         """Return whether there are checksums for at least ``page_count`` pages, and none is
         unknown.
         """
-        return len(self.sums) >= page_count and UNKNOWN not in self.sums
+        return len(self.checksums) >= page_count and UNKNOWN_CHECKSUM not in self.checksums
 
-    def learn(self, first: int, data: bytes) -> None:
+    def compute_missing(self, first: int, data: bytes) -> None:
         """Compute the missing checksums for ``data``, the file's pages from ``first`` on.
 
         Invalidated pages are skipped. After a failed sync their bytes may exist only in the page
@@ -199,23 +201,23 @@ class PageSums:
         """
         view, page_size = memoryview(data), self._page_size
         for number, at in enumerate(range(0, len(data), page_size), first):
-            if not self.has(number) and number not in self._unreliable:
-                self.note(number, page_sum(number, view[at : at + page_size]))
+            if not self.has_checksum(number) and number not in self._unreliable:
+                self.set_checksum(number, page_checksum(number, view[at : at + page_size]))
 
-    def cut(self, page_count: int) -> None:
+    def truncate(self, page_count: int) -> None:
         """Drop the checksums beyond ``page_count`` pages, because the file is being truncated."""
-        self.unsaved.update(range(page_count + 1, len(self.sums) + 1))
-        del self.sums[page_count:]
+        self.unsaved_pages.update(range(page_count + 1, len(self.checksums) + 1))
+        del self.checksums[page_count:]
 
-    def forget(self, numbers: Iterable[int]) -> None:
+    def invalidate(self, numbers: Iterable[int]) -> None:
         """Mark the checksums of these pages as unknown, after an incomplete checkpoint.
 
         The file may have any bytes for them. They are in the WAL, so they are not read from the
         file before the next checkpoint writes them again.
         """
-        sums = self.sums
+        checksums = self.checksums
         for number in numbers:
             self._unreliable.add(number)
-            if number <= len(sums):
-                sums[number - 1] = UNKNOWN
-                self.unsaved.add(number)
+            if number <= len(checksums):
+                checksums[number - 1] = UNKNOWN_CHECKSUM
+                self.unsaved_pages.add(number)

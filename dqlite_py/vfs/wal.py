@@ -28,20 +28,20 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
-from dqlite_py.vfs.overflow import Overflow
-from dqlite_py.vfs.sums import DamagedPageError, PageSums
+from dqlite_py.vfs.overflow import WalOverflow
+from dqlite_py.vfs.sums import DamagedPageError, PageChecksums
 
 BASE_VFS = "unix-excl"
 MainFileOpener = Callable[[Any, list[int]], apsw.VFSFile]
 WAL_HEADER_BYTES = 32
 FRAME_HEADER_BYTES = 24
 NO_LIMIT = 1 << 62
-CHECKED_FRAMES: Final = 64
-LOST: Final = b""  # stands for a page that was pruned or could not be rebuilt from its delta
+BUDGET_CHECK_INTERVAL_FRAMES: Final = 64
+LOST_PAGE: Final = b""  # stands for a page that was pruned or could not be rebuilt from its delta
 _MAP_ATTEMPTS = 100  # another thread can set the heap limit again between two of them
-TEMPORARY_BYTES_MAX = 4 << 30  # of one sort file
-FREED_BYTES_MAX = 8 << 20  # for freeing a temporary file
-_LOOKED_AT_ONCE: Final = 8192
+MAX_TEMPORARY_FILE_BYTES = 4 << 30  # of one sort file
+TRUNCATE_STEP_BYTES = 8 << 20  # for freeing a temporary file
+_SCAN_CHUNK_FRAMES: Final = 8192
 _serial = itertools.count(1)
 _TWO_WORDS = struct.Struct(">II")
 _FRAME_HEADER = struct.Struct(">6I")
@@ -50,15 +50,15 @@ _WAL_FORMAT_VERSION = 3_007_000
 # Any constant works, as long as all frames in a recovery carry it.
 _SALTS = (0x64716C70, 0x79000001)
 
-REGION_BYTES = 32768
+INDEX_REGION_BYTES = 32768
 FIRST_REGION_FRAMES = 4062
-REGION_FRAMES = 4096
+INDEX_REGION_FRAMES = 4096
 WRITE_LOCK = 0
 CHECKPOINT_LOCK = 1
 FILE_READ_LOCK = 3  # WAL_READ_LOCK(0): held by readers that began when the WAL was empty
 FIRST_READ_LOCK = 4
-READ_LOCKS = 4
-MARK_UNUSED = 0xFFFFFFFF
+READ_LOCK_COUNT = 4
+READ_MARK_UNUSED = 0xFFFFFFFF
 _INDEX_VERSION = 3_007_000
 _IS_INITIALISED = 1  # byte 12; byte 13 is 0 (little-endian sums); bytes 14, 15 the page size
 _HASH_SLOTS = 8192
@@ -85,7 +85,7 @@ _PACK_HEADER = struct.Struct(f"={_HEADER_WORDS}I").pack
 _WriteCall = ctypes.CFUNCTYPE(_I, _P, ctypes.c_char_p, _I, ctypes.c_int64)
 _SyncCall = ctypes.CFUNCTYPE(_I, _P, _I)
 _ZERO_HASH = memoryview(bytes(2 * _HASH_SLOTS)).cast("H")
-_ZERO_NUMBERS = memoryview(bytes(4 * REGION_FRAMES)).cast("I")
+_ZERO_NUMBERS = memoryview(bytes(4 * INDEX_REGION_FRAMES)).cast("I")
 
 
 class VirtualWal:
@@ -96,96 +96,102 @@ class VirtualWal:
     or transaction. So only the wal-index, not the number of frames, shows what is committed.
     """
 
-    def __init__(self, page_size: int, overflow: Overflow | None = None) -> None:
+    def __init__(self, page_size: int, overflow: WalOverflow | None = None) -> None:
         self.page_size = page_size
         self.frame_bytes = page_size + FRAME_HEADER_BYTES
-        self.numbers: list[int] = []
+        self.page_numbers: list[int] = []
         self.commit_sizes: list[int] = []  # database size in pages for a commit frame, otherwise 0
-        self.images: list[bytes | None] = []  # None if the page is in the overflow files
+        self.page_images: list[bytes | None] = []  # None if the page is in the overflow files
         self.generation = 1
-        self.saved = 0  # leading frames that are durably in the database file
-        self.forgotten = 0  # earlier frames of this generation that were removed
+        self.checkpointed_frames = 0  # leading frames that are durably in the database file
+        self.dropped_frames = 0  # earlier frames of this generation that were removed
         self.frame_limit = NO_LIMIT
-        self.memory_limit = NO_LIMIT  # frames from this index on go to the overflow files
-        self.limit_hit = False
+        self.memory_frame_limit = NO_LIMIT  # frames from this index on go to the overflow files
+        self.is_over_limit = False
         # Called for each commit frame and every BUDGET_CHECK_INTERVAL_FRAMES frames; may raise
         # FullError.
-        self.check_frame: Callable[[int], None] | None = None
-        self.overflowing = 0  # frames whose pages are in the overflow files
-        self.recoveries = 0  # how often SQLite rebuilt the wal-index from the frames; should stay 0
+        self.budget_check: Callable[[int], None] | None = None
+        self.overflow_frames = 0  # frames whose pages are in the overflow files
+        self.recovery_count = (
+            0  # how often SQLite rebuilt the wal-index from the frames; should stay 0
+        )
         self._recovery_headers: list[bytes] | None = None
         self._overflow = overflow
         self._overflow_start = 0  # the offset of frame 0 in the overflow, in pages
         # The last frame of each page among the first ``_newest_end``.
         self._newest: dict[int, int] = {}
         self._newest_end = 0
-        self.superseded = 0  # frames whose pages were freed because later frames replace them
-        self.thinned = 0  # frames before this index were scanned for superseded pages
-        self._kept: dict[int, int] = {}  # the last frame of each page before ``pruned_up_to``
+        self.superseded_frames = (
+            0  # frames whose pages were freed because later frames replace them
+        )
+        self.pruned_up_to = 0  # frames before this index were scanned for superseded pages
+        self._latest_at_prune: dict[
+            int, int
+        ] = {}  # the last frame of each page before ``pruned_up_to``
 
-    def drop_from(self, frames: int) -> None:
+    def truncate_frames(self, frames: int) -> None:
         """Remove all frames after the first ``frames``. The caller holds WAL_WRITE_LOCK."""
         if self._newest_end > frames:
             self._newest, self._newest_end = {}, 0
-        if len(self.numbers) > frames:
-            del self.numbers[frames:]
+        if len(self.page_numbers) > frames:
+            del self.page_numbers[frames:]
             del self.commit_sizes[frames:]
-            del self.images[frames:]
-            self._count_overflowing()
-            if self.thinned > frames:
+            del self.page_images[frames:]
+            self._count_overflow_frames()
+            if self.pruned_up_to > frames:
                 self._count_superseded()
         self._recovery_headers = None
 
-    def forget_saved(self) -> None:
+    def drop_checkpointed(self) -> None:
         """Remove the checkpointed frames, and move the remaining ones to the start of the WAL.
 
         No reader may be using any frame, and the caller holds all locks of the wal-index.
         """
-        saved = self.saved
-        if saved == len(self.images):
+        saved = self.checkpointed_frames
+        if saved == len(self.page_images):
             self.restart()
             return
-        del self.numbers[:saved]
+        del self.page_numbers[:saved]
         del self.commit_sizes[:saved]
-        del self.images[:saved]
-        self.saved = 0
-        self.forgotten += saved
+        del self.page_images[:saved]
+        self.checkpointed_frames = 0
+        self.dropped_frames += saved
         self._newest, self._newest_end = {}, 0
         self._recovery_headers = None
         self._overflow_start += saved
-        self._count_overflowing()
+        self._count_overflow_frames()
         self._count_superseded()
-        if self._overflow is not None and self.overflowing:
+        if self._overflow is not None and self.overflow_frames:
             self._overflow.clear(self._overflow_start * self.page_size)
 
-    def forget_superseded(self, first: int, end: int) -> None:
+    def prune_superseded(self, first: int, end: int) -> None:
         """Free the page images in frames [first, end) that a later frame in that range supersedes.
 
         The caller ensures that no current or future read has a snapshot inside the range.
         """
-        images, kept = self.images, self._kept
-        for at in range(self.thinned, end):
-            number = self.numbers[at]
-            older = kept.get(number)
-            kept[number] = at
+        images, latest = self.page_images, self._latest_at_prune
+        for at in range(self.pruned_up_to, end):
+            number = self.page_numbers[at]
+            older = latest.get(number)
+            latest[number] = at
             if older is not None and older >= first and images[older]:
-                images[older] = LOST
-                self.superseded += 1
-        self.thinned = end
+                images[older] = LOST_PAGE
+                self.superseded_frames += 1
+        self.pruned_up_to = end
 
     def _count_superseded(self) -> None:
-        self.superseded = self.images.count(LOST) if self.superseded else 0
-        self._kept, self.thinned = {}, 0
+        self.superseded_frames = self.page_images.count(LOST_PAGE) if self.superseded_frames else 0
+        self._latest_at_prune, self.pruned_up_to = {}, 0
 
-    def _count_overflowing(self) -> None:
-        if self.overflowing:
-            self.overflowing = self.images.count(None)
-            if self._overflow is not None and not self.overflowing:
+    def _count_overflow_frames(self) -> None:
+        if self.overflow_frames:
+            self.overflow_frames = self.page_images.count(None)
+            if self._overflow is not None and not self.overflow_frames:
                 self._overflow.clear()
-        if not self.overflowing:
+        if not self.overflow_frames:
             self._overflow_start = 0
 
-    def newest(self, end: int) -> dict[int, int]:
+    def latest_frame_by_page(self, end: int) -> dict[int, int]:
         """Return the last frame of each page among the first ``end`` frames, which are committed.
 
         Only the writer thread may call this.
@@ -193,127 +199,133 @@ class VirtualWal:
         if self._newest_end != end:
             if self._newest_end > end:  # pragma: no cover - concurrent rollback
                 self._newest, self._newest_end = {}, 0
-            self._find_newest(self._newest, self._newest_end, end)
+            self._find_latest(self._newest, self._newest_end, end)
             self._newest_end = end
         return self._newest
 
-    def newest_between(self, start: int, end: int) -> list[int]:
+    def latest_frames_between(self, start: int, end: int) -> list[int]:
         """Return the index of the last frame of each page in frames [start, end), from 0."""
-        found: dict[int, int] = {}
-        self._find_newest(found, start, end)
-        return list(found.values())
+        latest: dict[int, int] = {}
+        self._find_latest(latest, start, end)
+        return list(latest.values())
 
-    def _find_newest(self, found: dict[int, int], start: int, end: int) -> None:
+    def _find_latest(self, latest: dict[int, int], start: int, end: int) -> None:
         """Add frames [start, end) to ``latest``, in chunks because each update holds the GIL."""
-        for at in range(start, end, _LOOKED_AT_ONCE):
-            places = range(at, min(at + _LOOKED_AT_ONCE, end))
-            found.update(zip(self.numbers[places.start : places.stop], places, strict=True))
+        for at in range(start, end, _SCAN_CHUNK_FRAMES):
+            frames = range(at, min(at + _SCAN_CHUNK_FRAMES, end))
+            latest.update(zip(self.page_numbers[frames.start : frames.stop], frames, strict=True))
 
-    def image(self, frame: int) -> bytes:
+    def read_page(self, frame: int) -> bytes:
         """Return the page image in ``frame`` (from 0). Raises DiskFailed or DamagedPageError."""
-        return self.images[frame] or self._overflowed(frame)
+        return self.page_images[frame] or self._read_overflow(frame)
 
-    def _overflowed(self, frame: int) -> bytes:
-        if self.images[frame] == LOST:
-            raise DamagedPageError(self.numbers[frame])
+    def _read_overflow(self, frame: int) -> bytes:
+        if self.page_images[frame] == LOST_PAGE:
+            raise DamagedPageError(self.page_numbers[frame])
         if self._overflow is None:  # pragma: no cover - defensive
             raise InvariantBroken(detail=f"WAL frame {frame} has no page")
         return self._overflow.read(self.page_size, (self._overflow_start + frame) * self.page_size)
 
-    def add(self, numbers: Sequence[int], images: Sequence[bytes], kept: int) -> None:
+    def append_frames(
+        self, numbers: Sequence[int], images: Sequence[bytes], max_memory_frames: int
+    ) -> None:
         """Append frames without a commit mark; the first ``max_memory_frames`` stay in memory.
 
         Raises DiskFailed, or DiskFull without appending anything.
         """
-        rest = images[kept:] if self._overflow is not None else ()
+        rest = images[max_memory_frames:] if self._overflow is not None else ()
         if self._overflow is not None and rest:
             try:
-                at = self._overflow_start + len(self.images) + kept
+                at = self._overflow_start + len(self.page_images) + max_memory_frames
                 blank = bytes(self.page_size)
                 pages = b"".join([one or blank for one in rest])
                 self._overflow.write(pages, at * self.page_size, self.page_size)
             except OSError as error:
-                if not self.overflowing:
+                if not self.overflow_frames:
                     self._overflow.clear()
-                raise self._overflow.failure(error) from error
-        self.numbers += numbers
+                raise self._overflow.translate_error(error) from error
+        self.page_numbers += numbers
         self.commit_sizes += [0] * len(numbers)
-        self.images += images[: len(images) - len(rest)]
-        self.images += [None if one else LOST for one in rest]
-        self.overflowing += len(rest) - rest.count(LOST)
+        self.page_images += images[: len(images) - len(rest)]
+        self.page_images += [None if one else LOST_PAGE for one in rest]
+        self.overflow_frames += len(rest) - rest.count(LOST_PAGE)
 
     def restart(self) -> None:
         """Remove all frames and start a new generation. No reader may be using any frame."""
-        self.drop_from(0)
+        self.truncate_frames(0)
         self.generation += 1
-        self.saved = self.forgotten = self._overflow_start = 0
+        self.checkpointed_frames = self.dropped_frames = self._overflow_start = 0
 
     # --- the file interface that SQLite calls ---------------------------------------------------
     def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
         """Return ``amount`` bytes at ``offset``, fewer at the end of the WAL."""
         frame, rest = divmod(offset - WAL_HEADER_BYTES, self.frame_bytes)
         if rest == FRAME_HEADER_BYTES and amount == self.page_size:
-            if frame >= len(self.images):
+            if frame >= len(self.page_images):
                 return b""
-            return self.images[frame] or self._overflowed(frame)
-        return self._read_rarely(amount, offset, frame, rest)
+            return self.page_images[frame] or self._read_overflow(frame)
+        return self._read_with_headers(amount, offset, frame, rest)
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
         """Store a WAL header, frame header or page. Raises FullError above ``frame_limit``."""
         frame, rest = divmod(offset - WAL_HEADER_BYTES, self.frame_bytes)
         length = len(data)
-        if frame >= len(self.images):
+        if frame >= len(self.page_images):
             # SQLite writes a frame's header before its page up to 3.54, and after it from 3.55 on.
-            if frame != len(self.images):
-                raise InvariantBroken(detail=f"WAL frame {frame} after {len(self.images)}")
+            if frame != len(self.page_images):
+                raise InvariantBroken(detail=f"WAL frame {frame} after {len(self.page_images)}")
             if frame >= self.frame_limit:
-                self.limit_hit = True
+                self.is_over_limit = True
                 raise apsw.FullError("transaction exceeds the entry limit")
-            self.numbers.append(0)
+            self.page_numbers.append(0)
             self.commit_sizes.append(0)
-            self.images.append(b"")
+            self.page_images.append(b"")
         if rest == FRAME_HEADER_BYTES and length == self.page_size:
-            if frame < self.memory_limit:
-                self.images[frame] = data
+            if frame < self.memory_frame_limit:
+                self.page_images[frame] = data
             else:
-                self._put_aside(frame, data)
+                self._write_overflow(frame, data)
         elif rest == 0 and length == FRAME_HEADER_BYTES:
-            self.numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)
-            if self.check_frame and (self.commit_sizes[frame] or not frame % CHECKED_FRAMES):
-                self.check_frame(frame)
+            self.page_numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)
+            if self.budget_check and (
+                self.commit_sizes[frame] or not frame % BUDGET_CHECK_INTERVAL_FRAMES
+            ):
+                self.budget_check(frame)
         elif offset == 0 and length == WAL_HEADER_BYTES:
             self._header_written(data)
         else:
             raise InvariantBroken(detail=f"WAL write of {length} bytes at {offset}")
         self._recovery_headers = None
 
-    def _put_aside(self, frame: int, data: bytes) -> None:
+    def _write_overflow(self, frame: int, data: bytes) -> None:
         """Write a page to the overflow files. A full disk fails only the transaction."""
         assert self._overflow is not None
         offset = (self._overflow_start + frame) * self.page_size
         try:
             self._overflow.write(data, offset, self.page_size)
         except OSError as error:
-            if not isinstance(failure := self._overflow.failure(error), DiskFull):
+            if not isinstance(failure := self._overflow.translate_error(error), DiskFull):
                 raise failure from error
-            if not self.overflowing:
+            if not self.overflow_frames:
                 self._overflow.clear()
-            self.limit_hit = True
+            self.is_over_limit = True
             raise apsw.FullError("no room on the disk for the transaction") from error
-        if self.images[frame] is not None:
-            self.images[frame] = None
-            self.overflowing += 1
+        if self.page_images[frame] is not None:
+            self.page_images[frame] = None
+            self.overflow_frames += 1
 
     def xTruncate(self, size: int) -> None:  # noqa: N802
         """Truncate the WAL to ``size`` bytes, which must be at a frame boundary."""
         frames, rest = divmod(max(0, size - WAL_HEADER_BYTES), self.frame_bytes)
         if rest:
             raise InvariantBroken(detail=f"WAL truncated to {size} bytes, inside a frame")
-        self.drop_from(frames)
+        self.truncate_frames(frames)
 
     def xFileSize(self) -> int:  # noqa: N802
         """Return the WAL's length in bytes."""
-        return WAL_HEADER_BYTES + len(self.images) * self.frame_bytes if self.images else 0
+        return (
+            WAL_HEADER_BYTES + len(self.page_images) * self.frame_bytes if self.page_images else 0
+        )
 
     def xSync(self, flags: int) -> None:  # noqa: N802
         """Do nothing: the Raft log provides durability."""
@@ -347,9 +359,9 @@ class VirtualWal:
         stored = int.from_bytes(data[8:12], "big")
         if (65536 if stored == 1 else stored) != self.page_size:
             raise InvariantBroken(detail=f"WAL header of page size {stored}")
-        self.drop_from(0)  # remove any frames that a savepoint of this transaction left
+        self.truncate_frames(0)  # remove any frames that a savepoint of this transaction left
 
-    def _read_rarely(self, amount: int, offset: int, frame: int, rest: int) -> bytes:
+    def _read_with_headers(self, amount: int, offset: int, frame: int, rest: int) -> bytes:
         """Serve a read that includes a header or checksum, which is rare.
 
         SQLite does this in walRewriteChecksums, where any checksum works, and in a recovery, which
@@ -358,39 +370,43 @@ class VirtualWal:
         if offset == 0 and amount == WAL_HEADER_BYTES:
             return self._begin_recovery()
         if rest == 0 and amount == self.frame_bytes:
-            if frame >= len(self.images):
+            if frame >= len(self.page_images):
                 return b""
             if self._recovery_headers is not None:
-                return self._recovery_headers[frame] + self._summed(frame)
-            words = (self.numbers[frame], self.commit_sizes[frame], *_SALTS, 0, 0)
-            return _FRAME_HEADER.pack(*words) + self._summed(frame)
+                return self._recovery_headers[frame] + self._page_for_checksum(frame)
+            words = (self.page_numbers[frame], self.commit_sizes[frame], *_SALTS, 0, 0)
+            return _FRAME_HEADER.pack(*words) + self._page_for_checksum(frame)
         if amount == 8 and offset + amount <= self.xFileSize():  # a stored checksum
             return bytes(8)
         raise InvariantBroken(detail=f"WAL read of {amount} bytes at {offset}")
 
-    def _summed(self, frame: int) -> bytes:
+    def _page_for_checksum(self, frame: int) -> bytes:
         """Return a frame's page for a recovery, which only checksums it; zeros if it is lost."""
-        return bytes(self.page_size) if self.images[frame] == LOST else self.image(frame)
+        return (
+            bytes(self.page_size) if self.page_images[frame] == LOST_PAGE else self.read_page(frame)
+        )
 
     def _begin_recovery(self) -> bytes:
         """Return a WAL header and prepare frame headers with a valid checksum chain."""
-        if not self.images:
+        if not self.page_images:
             return b""
-        self.recoveries += 1
+        self.recovery_count += 1
         words = (_MAGIC_LITTLE_ENDIAN_SUMS, _WAL_FORMAT_VERSION, self.page_size, 0, *_SALTS)
         start = _FRAME_HEADER.pack(*words)
-        sums = _checksum(start, (0, 0))
-        header = start + _TWO_WORDS.pack(*sums)
+        checksums = _checksum(start, (0, 0))
+        header = start + _TWO_WORDS.pack(*checksums)
         headers = []
-        for frame, (number, size) in enumerate(zip(self.numbers, self.commit_sizes, strict=True)):
+        for frame, (number, size) in enumerate(
+            zip(self.page_numbers, self.commit_sizes, strict=True)
+        ):
             lead = _TWO_WORDS.pack(number, size)
-            sums = _checksum(self._summed(frame), _checksum(lead, sums))
-            headers.append(lead + _TWO_WORDS.pack(*_SALTS) + _TWO_WORDS.pack(*sums))
+            checksums = _checksum(self._page_for_checksum(frame), _checksum(lead, checksums))
+            headers.append(lead + _TWO_WORDS.pack(*_SALTS) + _TWO_WORDS.pack(*checksums))
         self._recovery_headers = headers
         return header
 
 
-class MainFile(apsw.VFSFile):
+class MainDatabaseFile(apsw.VFSFile):
     """The main database file on the real file system, with writes and syncs that release the GIL.
 
     apsw holds the GIL during file operations. All threads of the server would therefore wait for a
@@ -403,18 +419,18 @@ class MainFile(apsw.VFSFile):
         super().__init__(BASE_VFS, name, flags)
         self._path = path
         self._direct: apsw.Connection | None = None
-        self._of_direct: tuple[int, Any, Any] = (0, None, None)  # file, write, sync
+        self._methods: tuple[int, Any, Any] = (0, None, None)  # file, write, sync
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
         """Write ``data`` at ``offset``. Raises apsw.IOError, or FullError if the disk is full."""
-        file, write, _ = self._past_apsw()
+        file, write, _ = self._direct_methods()
         result = write(file, data, len(data), offset)
         if result != apsw.SQLITE_OK:  # pragma: no cover - disk error
             raise self._failure("written", result)
 
     def xSync(self, flags: int) -> None:  # noqa: N802
         """Make the file durable. Raises like ``xWrite``."""
-        file, _, sync = self._past_apsw()
+        file, _, sync = self._direct_methods()
         result = sync(file, flags)
         if result != apsw.SQLITE_OK:  # pragma: no cover - disk error
             raise self._failure("synced", result)
@@ -431,14 +447,14 @@ class MainFile(apsw.VFSFile):
             return apsw.FullError("no room on the disk for the database file")
         return apsw.IOError(f"the file can not be {action}: SQLite error {result}")
 
-    def _past_apsw(self) -> tuple[int, Any, Any]:
+    def _direct_methods(self) -> tuple[int, Any, Any]:
         if self._direct is None:
             self._direct = apsw.Connection(
                 self._path, flags=apsw.SQLITE_OPEN_READWRITE, vfs=BASE_VFS
             )
-            file, methods = file_of(self._direct)
-            self._of_direct = file, _WriteCall(methods[_WRITE]), _SyncCall(methods[_SYNC])
-        return self._of_direct
+            file, methods = sqlite3_file_of(self._direct)
+            self._methods = file, _WriteCall(methods[_WRITE]), _SyncCall(methods[_SYNC])
+        return self._methods
 
     def xClose(self) -> None:  # noqa: N802
         """Close the file and the connection that writes to it."""
@@ -450,10 +466,10 @@ class MainFile(apsw.VFSFile):
 
 def open_real_file(name: Any, flags: list[int]) -> apsw.VFSFile:
     """Open the main database file on the real file system."""
-    return MainFile(name if isinstance(name, str) else name.filename(), name, flags)
+    return MainDatabaseFile(name if isinstance(name, str) else name.filename(), name, flags)
 
 
-def file_of(connection: apsw.Connection) -> tuple[int, Any]:
+def sqlite3_file_of(connection: apsw.Connection) -> tuple[int, Any]:
     """Return the ``sqlite3_file`` of a connection's database, and its methods after iVersion."""
     pointer = ctypes.c_void_p()
     connection.file_control("main", apsw.SQLITE_FCNTL_FILE_POINTER, ctypes.addressof(pointer))
@@ -465,7 +481,7 @@ def file_of(connection: apsw.Connection) -> tuple[int, Any]:
     return pointer.value, (_P * 17).from_address(methods + ctypes.sizeof(_P))
 
 
-class NodeVFS(apsw.VFS):
+class VirtualWalVFS(apsw.VFS):
     """The SQLite VFS that gives all connections of a database one virtual WAL and checksum table.
 
     ``open_main_file`` opens the main database file, and the simulator substitutes its own. It must
@@ -473,13 +489,15 @@ class NodeVFS(apsw.VFS):
     needed.
     """
 
-    def __init__(self, wal: VirtualWal, open_main_file: MainFileOpener, sums: PageSums) -> None:
+    def __init__(
+        self, wal: VirtualWal, open_main_file: MainFileOpener, checksums: PageChecksums
+    ) -> None:
         self.vfs_name = f"dqlite-{next(_serial)}"
         super().__init__(self.vfs_name, BASE_VFS)
         self._wal = wal
         self.latest_main_file: apsw.VFSFile | None = None
         self._open_main_file = open_main_file
-        self._sums = sums
+        self._checksums = checksums
 
     def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802
         """Open the virtual WAL, the main database file or a temporary file."""
@@ -488,9 +506,9 @@ class NodeVFS(apsw.VFS):
             return self._wal
         if flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
             self.latest_main_file = self._open_main_file(name, flags)
-            self._sums.guard(self.latest_main_file)
+            self._checksums.attach_to_file(self.latest_main_file)
             return self.latest_main_file
-        return TemporaryFile(BASE_VFS, name, flags)
+        return BoundedTemporaryFile(BASE_VFS, name, flags)
 
     def xFullPathname(self, name: str) -> str:  # noqa: N802
         """Return the real path of ``name``; apsw treats SQLite's symlink result as an error."""
@@ -517,26 +535,26 @@ class NodeVFS(apsw.VFS):
                 )
 
 
-class NoRoom(apsw.FullError):
+class TemporaryFileFull(apsw.FullError):
     """SQLITE_FULL for a temporary file that exceeds its size limit."""
 
     extendedresult = apsw.SQLITE_FULL
 
 
-class TemporaryFile(apsw.VFSFile):
+class BoundedTemporaryFile(apsw.VFSFile):
     """A temporary file for large sorts, with a size limit so that it cannot fill the disk."""
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
         """Write ``data``, or fail the statement with SQLITE_FULL at the size limit."""
-        if offset + len(data) > TEMPORARY_BYTES_MAX:
-            raise NoRoom("the statement needs too much room on the disk for sorting")
+        if offset + len(data) > MAX_TEMPORARY_FILE_BYTES:
+            raise TemporaryFileFull("the statement needs too much room on the disk for sorting")
         super().xWrite(data, offset)
 
     def xClose(self) -> None:  # noqa: N802
         """Truncate the file in steps and close it, because apsw holds the GIL during each step."""
         size = self.xFileSize()
-        while size > FREED_BYTES_MAX:
-            size -= FREED_BYTES_MAX
+        while size > TRUNCATE_STEP_BYTES:
+            size -= TRUNCATE_STEP_BYTES
             self.xTruncate(size)
         super().xClose()
 
@@ -568,7 +586,7 @@ class WalIndex:
     def __init__(self, connection: apsw.Connection, page_size: int) -> None:
         if sys.byteorder != "little":  # pragma: no cover - big-endian only
             raise InvariantBroken(detail="the wal-index is written for little-endian machines")
-        self._file, table = file_of(connection)
+        self._file, table = sqlite3_file_of(connection)
         self._shm_map = _MapCall(table[_SHM_MAP] or 0)
         self._shm_lock = _LockCall(table[_SHM_LOCK] or 0)
         self._barrier = _BarrierCall(table[_SHM_BARRIER] or 0)
@@ -580,10 +598,10 @@ class WalIndex:
 
     def unmap(self) -> None:
         """Unmap the regions. Afterwards every lock attempt fails, and no other call is allowed."""
-        self._shm_lock = _LockCall(_locked_for_good)
+        self._shm_lock = _LockCall(_always_busy)
         self._numbers.clear()
         self._hashes.clear()
-        self._words = memoryview(bytearray(REGION_BYTES)).cast("I")
+        self._words = memoryview(bytearray(INDEX_REGION_BYTES)).cast("I")
         self._shm_unmap(self._file, 0)
 
     # --- reading --------------------------------------------------------------------------------
@@ -597,7 +615,7 @@ class WalIndex:
         """The database size in pages, or 0 if the file size determines it."""
         return self._words[_PAGE_COUNT]
 
-    def end(self) -> tuple[int, int]:
+    def frame_and_page_count(self) -> tuple[int, int]:
         """Return ``max_frame`` and ``page_count``."""
         words = self._words
         return words[_MAX_FRAME], words[_PAGE_COUNT]
@@ -620,7 +638,7 @@ class WalIndex:
         if result != apsw.SQLITE_OK:  # pragma: no cover - defensive
             raise InvariantBroken(detail=f"wal-index unlock {slot}: SQLite error {result}")
 
-    def lock_file(self, max_frame: int) -> bool:
+    def lock_for_checkpoint(self, max_frame: int) -> bool:
         """Take the locks for checkpointing the first ``max_frame`` frames; return whether it
         worked.
 
@@ -629,11 +647,11 @@ class WalIndex:
         the caller holds FILE_READ_LOCK. The caller must already hold CHECKPOINT_LOCK.
         """
         words = self._words
-        for number in range(READ_LOCKS):
+        for number in range(READ_LOCK_COUNT):
             if words[_MARKS + 1 + number] < max_frame:
                 if not self.try_lock(FIRST_READ_LOCK + number):
                     return False
-                words[_MARKS + 1 + number] = MARK_UNUSED if number else max_frame
+                words[_MARKS + 1 + number] = READ_MARK_UNUSED if number else max_frame
                 self.unlock(FIRST_READ_LOCK + number)
         return self.try_lock(FILE_READ_LOCK)
 
@@ -647,8 +665,8 @@ class WalIndex:
             raise InvariantBroken(detail="the wal-index was initialised before replay")
         self._words[_BACKFILL] = 0
         self._words[_MARKS] = 0
-        for mark in range(1, READ_LOCKS + 1):
-            self._words[_MARKS + mark] = MARK_UNUSED
+        for mark in range(1, READ_LOCK_COUNT + 1):
+            self._words[_MARKS + mark] = READ_MARK_UNUSED
         self.publish(0, page_count)
 
     def append(self, first_frame: int, numbers: Sequence[int]) -> None:
@@ -706,7 +724,7 @@ class WalIndex:
         self._barrier(self._file)
         words[0:_HEADER_WORDS] = header
 
-    def begin_anew(self, numbers: Sequence[int], page_count: int) -> None:
+    def restart(self, numbers: Sequence[int], page_count: int) -> None:
         """Rebuild the index for a WAL with only the pages ``numbers``.
 
         The caller holds all read locks.
@@ -717,25 +735,25 @@ class WalIndex:
         words[_SALT] = (words[_SALT] + 1) & _MASK
         words[_SALT + 1] = (words[_SALT + 1] * 0x9E3779B1 + 1) & _MASK
         words[_MARKS + 1] = 0
-        for mark in range(2, READ_LOCKS + 1):
-            words[_MARKS + mark] = MARK_UNUSED
+        for mark in range(2, READ_LOCK_COUNT + 1):
+            words[_MARKS + mark] = READ_MARK_UNUSED
         self.append(1, numbers)
         self.publish(len(numbers), page_count)
 
     def rewind(self, max_frame: int, page_count: int) -> None:
         """Remove all frames after ``max_frame`` from the index. No read may be running."""
         words = self._words
-        if not self.try_lock(FIRST_READ_LOCK, READ_LOCKS):
+        if not self.try_lock(FIRST_READ_LOCK, READ_LOCK_COUNT):
             raise InvariantBroken(detail="rollback of the WAL under an open reader")
         try:
-            for mark in range(1, READ_LOCKS + 1):
-                words[_MARKS + mark] = MARK_UNUSED
+            for mark in range(1, READ_LOCK_COUNT + 1):
+                words[_MARKS + mark] = READ_MARK_UNUSED
             if max_frame:
                 region, position, _ = _locate(max_frame)
                 self._cleanup(region, position + 1)
             self.publish(max_frame, page_count)
         finally:
-            self.unlock(FIRST_READ_LOCK, READ_LOCKS)
+            self.unlock(FIRST_READ_LOCK, READ_LOCK_COUNT)
 
     def _cleanup(self, region: int, keep: int) -> None:
         """Remove a region's entries after the first ``keep``, which aborted commits left."""
@@ -755,21 +773,21 @@ class WalIndex:
         region = len(self._numbers)
         pointer = ctypes.c_void_p()
         for _ in range(_MAP_ATTEMPTS):
-            result = self._shm_map(self._file, region, REGION_BYTES, 1, ctypes.byref(pointer))
+            result = self._shm_map(self._file, region, INDEX_REGION_BYTES, 1, ctypes.byref(pointer))
             if result not in (apsw.SQLITE_NOMEM, apsw.SQLITE_IOERR_NOMEM):
                 break
             apsw.hard_heap_limit(0)  # user statements filled the heap; the watchdog resets it
         if result != apsw.SQLITE_OK or not pointer.value:  # pragma: no cover - out of memory
             raise InvariantBroken(detail=f"wal-index region {region}: SQLite error {result}")
-        raw = memoryview((ctypes.c_char * REGION_BYTES).from_address(pointer.value)).cast("B")
+        raw = memoryview((ctypes.c_char * INDEX_REGION_BYTES).from_address(pointer.value)).cast("B")
         words = raw.cast("I")
-        first = REGION_FRAMES - FIRST_REGION_FRAMES if region == 0 else 0
-        self._numbers.append(words[first:REGION_FRAMES])
+        first = INDEX_REGION_FRAMES - FIRST_REGION_FRAMES if region == 0 else 0
+        self._numbers.append(words[first:INDEX_REGION_FRAMES])
         self._hashes.append(raw.cast("H")[_HASH_SLOTS:])
         return words
 
 
-def _locked_for_good(_file: int, _slot: int, _count: int, _flags: int) -> int:
+def _always_busy(_file: int, _slot: int, _count: int, _flags: int) -> int:
     return apsw.SQLITE_BUSY
 
 
@@ -777,5 +795,5 @@ def _locate(frame: int) -> tuple[int, int, int]:
     """Return the region of ``frame`` (from 1), its position there (from 0) and the capacity."""
     if frame <= FIRST_REGION_FRAMES:
         return 0, frame - 1, FIRST_REGION_FRAMES
-    region, position = divmod(frame - FIRST_REGION_FRAMES - 1, REGION_FRAMES)
-    return region + 1, position, REGION_FRAMES
+    region, position = divmod(frame - FIRST_REGION_FRAMES - 1, INDEX_REGION_FRAMES)
+    return region + 1, position, INDEX_REGION_FRAMES

@@ -14,23 +14,23 @@ from dqlite_py.errors import (
     TooManyRequests,
 )
 from dqlite_py.kv import plain_rows, store
-from dqlite_py.kv.encoded import SHORT, SHORT_LIMIT, headed, pair
-from dqlite_py.kv.plain_rows import Changes
-from dqlite_py.kv.store import FROM_KEY, MAIN_SHIFT, TOMBSTONE
+from dqlite_py.kv.encoded import VARINT_TABLE, VARINT_TABLE_SIZE, encode_key_value, field_header
+from dqlite_py.kv.plain_rows import EncodedHistoryRows
+from dqlite_py.kv.store import MAIN_REVISION_SHIFT, OPEN_RANGE_END, TOMBSTONE_BIT
 from dqlite_py.pb import kv_pb2
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 
 REVISIONS_PER_CHUNK = 1000  # etcd behaviour: distinct revisions in one catch-up response
 CHUNK_BYTES = 1024 * 1024  # a chunk ends with the revision that exceeds this size
 REVISIONS_PER_SCAN = 10_000  # limit for one read, however few revisions match the watch
-FIRST_TOGETHER = 64  # events in the first bulk query, before their size is known
-MOST_TOGETHER = 256
-USUAL_BYTES = 1024  # size estimate for the first bulk query
+FIRST_BULK_EVENTS = 64  # events in the first bulk query, before their size is known
+MAX_BULK_EVENTS = 256
+ASSUMED_EVENT_BYTES = 1024  # size estimate for the first bulk query
 
 # Errors after which a retry may succeed: the database is being rolled back, is being replaced by a
 # snapshot that the state machine has not seen yet, or is overloaded.
-TRANSIENT = (Compacted, NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests)
-RETRY_S = 0.01
+TRANSIENT_READ_ERRORS = (Compacted, NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests)
+READ_RETRY_DELAY_S = 0.01
 
 _COLUMNS = "SELECT id, key, create_revision, version, lease, value FROM revisions"
 _ALL = f"{_COLUMNS} WHERE id>=? AND id<? ORDER BY id"
@@ -42,37 +42,37 @@ _PREVIOUS = f"{_COLUMNS} WHERE key=? AND id<? ORDER BY id DESC LIMIT 1"
 _FIRST_KEY = b"\x00"
 
 _new = tuple.__new__  # creates a named tuple in half the time of its constructor
-PUT, DELETE = int(kv_pb2.Event.PUT), int(kv_pb2.Event.DELETE)
-HEADER = b"\x0a"  # tag of field 1 of a WatchResponse
-_EVENT = b"\x5a"  # tag of field 11 of a WatchResponse
-_DELETION = b"\x08\x01"  # field 1 of an Event, the type, which is omitted for a put
-_KV = b"\x12"  # tag of field 2 of an Event
-_PREV_KV = b"\x1a"  # tag of field 3 of an Event
+PUT_EVENT, DELETE_EVENT = int(kv_pb2.Event.PUT), int(kv_pb2.Event.DELETE)
+HEADER_TAG = b"\x0a"  # tag of field 1 of a WatchResponse
+_EVENT_TAG = b"\x5a"  # tag of field 11 of a WatchResponse
+_DELETE_TYPE_FIELD = b"\x08\x01"  # field 1 of an Event, the type, which is omitted for a put
+_KV_TAG = b"\x12"  # tag of field 2 of an Event
+_PREV_KV_TAG = b"\x1a"  # tag of field 3 of an Event
 
 
-class Stored(NamedTuple):
+class StoredEvent(NamedTuple):
     """One change of a key as read from the history, with its KeyValue already serialized."""
 
     key: bytes
     revision: int
     create_revision: int
     type: int
-    pair: bytes
+    encoded_kv: bytes
 
 
-class Interest(NamedTuple):
+class WatchFilter(NamedTuple):
     """The events that a watcher wants: a key range, excluded event types, and previous values."""
 
     key: bytes
     range_end: bytes
-    left_out: frozenset[int] = frozenset()
-    previous: bool = False
+    excluded_types: frozenset[int] = frozenset()
+    with_prev_kv: bool = False
 
 
-class History:
+class HistoryReader:
     """Queries the key history that has not been compacted. It is stateless and thread-safe."""
 
-    def floor(self, session: Session, first: int) -> int:
+    def oldest_complete_revision(self, session: SqlConnection, first: int) -> int:
         """Return the revision below which compaction may have deleted rows in this session's
         snapshot.
 
@@ -80,14 +80,14 @@ class History:
         Compaction advances this value in the same transaction that deletes rows, so the result
         holds for the rest of the read transaction.
         """
-        started = store.get_meta(session, store.COMPACT_STARTED, store.NEVER_COMPACTED)
+        started = store.get_meta(session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED)
         if first < started:
             raise Compacted
         return started
 
-    def changes(
-        self, session: Session, key: bytes, range_end: bytes, first: int, last: int
-    ) -> Iterable[Stored]:
+    def read_events(
+        self, session: SqlConnection, key: bytes, range_end: bytes, first: int, last: int
+    ) -> Iterable[StoredEvent]:
         """Return the events of a key range from revision ``first`` to ``last``, lazily and in
         order.
 
@@ -96,104 +96,111 @@ class History:
         ``range_end`` is as in a range request. The KeyValue of a delete event has only the key and
         the revision.
         """
-        start, end = first << MAIN_SHIFT, (last + 1) << MAIN_SHIFT
+        start, end = first << MAIN_REVISION_SHIFT, (last + 1) << MAIN_REVISION_SHIFT
         if not range_end:
-            return map(_stored, session.execute(_ONE_KEY, (key, start, end)))
-        if range_end != FROM_KEY:
-            return map(_stored, session.execute(_BETWEEN, (start, end, key, range_end)))
+            return map(_stored_event, session.execute(_ONE_KEY, (key, start, end)))
+        if range_end != OPEN_RANGE_END:
+            return map(_stored_event, session.execute(_BETWEEN, (start, end, key, range_end)))
         if key <= _FIRST_KEY:
-            return map(_stored, session.execute(_ALL, (start, end)))
-        return map(_stored, session.execute(_FROM, (start, end, key)))
+            return map(_stored_event, session.execute(_ALL, (start, end)))
+        return map(_stored_event, session.execute(_FROM, (start, end, key)))
 
-    def encoded(
-        self, session: Session, interest: Interest, first_id: int, end_id: int, limit: int
-    ) -> Changes | None:
+    def read_encoded_events(
+        self,
+        session: SqlConnection,
+        watch_filter: WatchFilter,
+        first_id: int,
+        end_id: int,
+        limit: int,
+    ) -> EncodedHistoryRows | None:
         """Return a key range's next events between two row ids, encoded in bulk by SQLite.
 
         Returns None if a row is too large or unusual for that; the caller then uses
         ``read_events``.
         """
-        return plain_rows.events(
-            session, (interest.key, interest.range_end), first_id, end_id, limit=limit
+        return plain_rows.encode_watch_events(
+            session, (watch_filter.key, watch_filter.range_end), first_id, end_id, limit=limit
         )
 
-    def previous(self, session: Session, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
+    def previous_key_value(
+        self, session: SqlConnection, key: bytes, revision: int
+    ) -> kv_pb2.KeyValue | None:
         """Return the KeyValue of ``key`` just before ``revision``, or None if the key was absent.
 
         The result is also None if compaction has deleted that version (etcd behaviour).
         """
-        row = store.first(session, _PREVIOUS, (key, revision << MAIN_SHIFT))
-        if row is None or row[0] & TOMBSTONE:
+        row = store.fetch_first_row(session, _PREVIOUS, (key, revision << MAIN_REVISION_SHIFT))
+        if row is None or row[0] & TOMBSTONE_BIT:
             return None
-        return kv_pb2.KeyValue.FromString(_stored(row).pair)
+        return kv_pb2.KeyValue.FromString(_stored_event(row).encoded_kv)
 
 
-def _stored(row: tuple[Any, ...]) -> Stored:
+def _stored_event(row: tuple[Any, ...]) -> StoredEvent:
     row_id, key, create_revision, version, lease, value = row
-    main = row_id >> MAIN_SHIFT
-    if row_id & TOMBSTONE:
+    main = row_id >> MAIN_REVISION_SHIFT
+    if row_id & TOMBSTONE_BIT:
         deleted = kv_pb2.KeyValue(key=key, mod_revision=main).SerializeToString()
-        return Stored(key, main, 0, DELETE, deleted)
-    encoded = pair(key, create_revision, main, version, lease, value)
-    return _new(Stored, (key, main, create_revision, PUT, encoded))
+        return StoredEvent(key, main, 0, DELETE_EVENT, deleted)
+    encoded = encode_key_value(key, create_revision, main, version, lease, value)
+    return _new(StoredEvent, (key, main, create_revision, PUT_EVENT, encoded))
 
 
-def field(tag: bytes, data: bytes) -> bytes:
+def encode_message_field(tag: bytes, data: bytes) -> bytes:
     """Wrap a serialized message as a protobuf field: the tag, the length as a varint, the bytes.
 
     This is done by hand because protobuf copies a message to nest it, which costs several times as
     much.
     """
-    return headed(tag, len(data)) + data
+    return field_header(tag, len(data)) + data
 
 
 @cache
-def _put_heads() -> tuple[bytes, ...]:
+def _put_event_prefixes() -> tuple[bytes, ...]:
     """Build a table of the bytes that precede the KeyValue in a put event, indexed by its size."""
     return tuple(
-        headed(_EVENT, 1 + len(length) + size_bytes) + _KV + length
-        for size_bytes, length in enumerate(SHORT)
+        field_header(_EVENT_TAG, 1 + len(length) + size_bytes) + _KV_TAG + length
+        for size_bytes, length in enumerate(VARINT_TABLE)
     )
 
 
-def _event(kind: int, encoded: bytes, previous: bytes = b"") -> bytes:
+def _encode_event(kind: int, encoded: bytes, previous: bytes = b"") -> bytes:
     """Wrap a serialized KeyValue as an ``events`` field of a WatchResponse, with a single copy."""
     size_bytes = len(encoded)
-    if kind == PUT and not previous and size_bytes < SHORT_LIMIT:  # the common case
-        return _put_heads()[size_bytes] + encoded
-    head = headed(_KV, size_bytes)
-    if kind == DELETE:
-        head = _DELETION + head
+    if kind == PUT_EVENT and not previous and size_bytes < VARINT_TABLE_SIZE:  # the common case
+        return _put_event_prefixes()[size_bytes] + encoded
+    head = field_header(_KV_TAG, size_bytes)
+    if kind == DELETE_EVENT:
+        head = _DELETE_TYPE_FIELD + head
     return b"".join(
-        (headed(_EVENT, len(head) + size_bytes + len(previous)), head, encoded, previous)
+        (field_header(_EVENT_TAG, len(head) + size_bytes + len(previous)), head, encoded, previous)
     )
 
 
-class Change(NamedTuple):
+class EncodedEvent(NamedTuple):
     """One event, serialized once as a WatchResponse field and shared by all watchers."""
 
     revision: int
     key: bytes
     type: int
-    plain: bytes
-    full: bytes | None  # None unless previous values were requested
+    without_prev_kv: bytes
+    with_prev_kv: bytes | None  # None unless previous values were requested
 
 
-class Chunk(NamedTuple):
+class EventChunk(NamedTuple):
     """The events of consecutive complete revisions. The next read starts at ``next_revision``."""
 
-    changes: list[Change]
+    events: list[EncodedEvent]
     next_revision: int
 
 
-def read_chunk(
-    session: Session,
-    history: History,
-    interest: Interest,
+def read_event_chunk(
+    session: SqlConnection,
+    history: HistoryReader,
+    watch_filter: WatchFilter,
     span: tuple[int, int],
-    most_bytes: int,
-    told_from: int,
-) -> Chunk:
+    max_bytes: int,
+    prev_kv_floor: int,
+) -> EventChunk:
     """Read the events of the inclusive revision range ``span``, until the chunk is full.
 
     A revision is never split, so the chunk can exceed ``max_bytes`` by one revision. Events at or
@@ -201,68 +208,78 @@ def read_chunk(
     been compacted.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
-    told_from = max(told_from, history.floor(session, first))
-    changes: list[Change] = []
+    prev_kv_floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
+    changes: list[EncodedEvent] = []
     revisions, size, current = 0, 0, 0
-    for stored in history.changes(session, interest.key, interest.range_end, first, last):
+    for stored in history.read_events(
+        session, watch_filter.key, watch_filter.range_end, first, last
+    ):
         key, revision, created, kind, encoded = stored
         if revision != current:
-            if revisions >= REVISIONS_PER_CHUNK or size >= most_bytes:
-                return Chunk(changes, revision)
+            if revisions >= REVISIONS_PER_CHUNK or size >= max_bytes:
+                return EventChunk(changes, revision)
             revisions += 1
             current = revision
-        if kind in interest.left_out:
+        if kind in watch_filter.excluded_types:
             continue
-        plain = _event(kind, encoded)
-        full = plain if interest.previous else None
-        if interest.previous and created != revision > told_from:
-            found = history.previous(session, key, revision)
-            if found is not None:
-                full = _event(kind, encoded, field(_PREV_KV, found.SerializeToString()))
-        changes.append(_new(Change, (revision, key, kind, plain, full)))
+        plain = _encode_event(kind, encoded)
+        full = plain if watch_filter.with_prev_kv else None
+        if watch_filter.with_prev_kv and created != revision > prev_kv_floor:
+            previous = history.previous_key_value(session, key, revision)
+            if previous is not None:
+                full = _encode_event(
+                    kind, encoded, encode_message_field(_PREV_KV_TAG, previous.SerializeToString())
+                )
+        changes.append(_new(EncodedEvent, (revision, key, kind, plain, full)))
         size += len(full or plain)
-    return Chunk(changes, last + 1)
+    return EventChunk(changes, last + 1)
 
 
 # --- bulk reads for watchers that are catching up -------------------------------------------------
-class Told(NamedTuple):
+class BulkEventChunk(NamedTuple):
     """Like ``EventChunk``, but with all events in one byte string of WatchResponse fields."""
 
-    events: int
-    fields: bytes
+    event_count: int
+    data: bytes
     next_revision: int
 
 
-def read_told(
-    session: Session, history: History, interest: Interest, span: tuple[int, int], most_bytes: int
-) -> Told:
+def read_bulk_event_chunk(
+    session: SqlConnection,
+    history: HistoryReader,
+    watch_filter: WatchFilter,
+    span: tuple[int, int],
+    max_bytes: int,
+) -> BulkEventChunk:
     """Read a chunk like ``read_event_chunk``, for a range watcher without filters or options.
 
     Where possible SQLite encodes the events, which takes half the time and releases the GIL.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
-    history.floor(session, first)
-    next_id, end_id = first << MAIN_SHIFT, (last + 1) << MAIN_SHIFT
+    history.oldest_complete_revision(session, first)
+    next_id, end_id = first << MAIN_REVISION_SHIFT, (last + 1) << MAIN_REVISION_SHIFT
     parts: list[bytes] = []
     events, size, revisions = 0, 0, 0
-    limit = min(FIRST_TOGETHER, most_bytes // USUAL_BYTES + 1)
+    limit = min(FIRST_BULK_EVENTS, max_bytes // ASSUMED_EVENT_BYTES + 1)
     while next_id < end_id:
-        found = history.encoded(session, interest, next_id, end_id, limit)
-        if found is None:
-            chunk = read_chunk(session, history, interest, span, most_bytes, first)
-            plain = [change.plain for change in chunk.changes]
-            return Told(len(plain), b"".join(plain), chunk.next_revision)
-        parts.append(found.data)
-        events += found.rows
-        size += len(found.data)
-        reached = (found.next_id - 1) >> MAIN_SHIFT  # the revision of the last event read
-        revisions += min(found.rows, reached - (next_id >> MAIN_SHIFT) + 1)
-        next_id = found.next_id
-        if size >= most_bytes or revisions >= REVISIONS_PER_CHUNK:
+        encoded = history.read_encoded_events(session, watch_filter, next_id, end_id, limit)
+        if encoded is None:
+            chunk = read_event_chunk(session, history, watch_filter, span, max_bytes, first)
+            plain = [change.without_prev_kv for change in chunk.events]
+            return BulkEventChunk(len(plain), b"".join(plain), chunk.next_revision)
+        parts.append(encoded.data)
+        events += encoded.row_count
+        size += len(encoded.data)
+        reached = (
+            encoded.next_id - 1
+        ) >> MAIN_REVISION_SHIFT  # the revision of the last event read
+        revisions += min(encoded.row_count, reached - (next_id >> MAIN_REVISION_SHIFT) + 1)
+        next_id = encoded.next_id
+        if size >= max_bytes or revisions >= REVISIONS_PER_CHUNK:
             # Finish this revision, which must not be split.
-            end_id = min(end_id, (reached + 1) << MAIN_SHIFT)
-            limit = MOST_TOGETHER
+            end_id = min(end_id, (reached + 1) << MAIN_REVISION_SHIFT)
+            limit = MAX_BULK_EVENTS
         elif events:
-            fitting = (most_bytes - size) * events // size + 1
-            limit = min(MOST_TOGETHER, fitting, REVISIONS_PER_CHUNK - revisions)
-    return Told(events, b"".join(parts), end_id >> MAIN_SHIFT)
+            fitting = (max_bytes - size) * events // size + 1
+            limit = min(MAX_BULK_EVENTS, fitting, REVISIONS_PER_CHUNK - revisions)
+    return BulkEventChunk(events, b"".join(parts), end_id >> MAIN_REVISION_SHIFT)

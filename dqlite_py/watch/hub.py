@@ -14,43 +14,43 @@ from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
 from dqlite_py.errors import ServerStopped
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.store import FROM_KEY, NEVER_COMPACTED
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.store import NEVER_COMPACTED, OPEN_RANGE_END
+from dqlite_py.loop.askers import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.records import dataclass
-from dqlite_py.replica.contract import ReplicaPort, Session
+from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 from dqlite_py.seams import Random
 from dqlite_py.watch.history import (
     CHUNK_BYTES,
-    HEADER,
-    RETRY_S,
-    TRANSIENT,
-    Change,
-    Chunk,
-    History,
-    Interest,
-    Told,
-    field,
-    read_chunk,
-    read_told,
+    HEADER_TAG,
+    READ_RETRY_DELAY_S,
+    TRANSIENT_READ_ERRORS,
+    BulkEventChunk,
+    EncodedEvent,
+    EventChunk,
+    HistoryReader,
+    WatchFilter,
+    encode_message_field,
+    read_bulk_event_chunk,
+    read_event_chunk,
 )
-from dqlite_py.watch.spans import Span, SpanIndex
+from dqlite_py.watch.spans import WatcherGroup, WatcherIndex
 from dqlite_py.watch.stream import (
-    Refusal,
-    Send,
-    Share,
+    AuthorizeWatch,
+    OutboxLimit,
+    SendWatchResponses,
     Watcher,
     WatchStream,
-    nothing_refused,
+    allow_all_watches,
 )
 
 T = TypeVar("T")
 
-INLINE_REVISIONS = 32  # fewer revisions than this are read on the event loop
-JITTER = 0.1  # fraction of the progress interval (etcd behaviour)
-TICKS = 16  # slots per progress interval; the streams of one slot are notified together
-STREAMS_PER_STEP = 64  # streams notified before yielding to the event loop
+MAX_INLINE_REVISIONS = 32  # fewer revisions than this are read on the event loop
+PROGRESS_JITTER = 0.1  # fraction of the progress interval (etcd behaviour)
+PROGRESS_SLOTS = 16  # slots per progress interval; the streams of one slot are notified together
+STREAMS_PER_YIELD = 64  # streams notified before yielding to the event loop
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +59,12 @@ class WatchLimits:
 
     progress_interval_s: float = 600.0
     fragment_bytes: int = 1_572_864 + 512 * 1024
-    queued_bytes: int = 64 * 1024 * 1024  # total for all streams, divided evenly among them
+    max_queued_bytes: int = 64 * 1024 * 1024  # total for all streams, divided evenly among them
     stream_min_bytes: int = 4 * 1024
     stream_max_bytes: int = 4 * 1024 * 1024
-    watchers_bytes: int = 256 * 1024 * 1024  # total for all streams; further watchers are refused
+    max_watchers_bytes: int = (
+        256 * 1024 * 1024
+    )  # total for all streams; further watchers are refused
     catch_up_workers: int = 4
 
 
@@ -75,8 +77,8 @@ class WatchHub:
     def __init__(
         self,
         replica: ReplicaPort,
-        machine: EtcdMachine,
-        history: History,
+        machine: EtcdStateMachine,
+        history: HistoryReader,
         limits: WatchLimits,
         random: Random,
     ) -> None:
@@ -85,16 +87,18 @@ class WatchHub:
         self._history = history
         self.limits = limits
         self._random = random
-        self._index: SpanIndex[Watcher] = SpanIndex()
-        self._previous_wanted = 0  # number of synced watchers that want previous values
+        self._index: WatcherIndex[Watcher] = WatcherIndex()
+        self._prev_kv_watchers = 0  # number of synced watchers that want previous values
         self._streams: dict[WatchStream, None] = {}
-        self._parts: list[dict[WatchStream, None]] = [{} for _ in range(TICKS)]
-        self._ticked = 0  # the slot that was notified last
+        self._progress_slots: list[dict[WatchStream, None]] = [{} for _ in range(PROGRESS_SLOTS)]
+        self._current_slot = 0  # the slot that was notified last
         # Stream -> revision that must be delivered first.
-        self._progress_wanted: dict[WatchStream, int] = {}
-        self.delivered = machine.revision  # synced watchers have been sent all events up to here
-        self._news = asyncio.Event()
-        self._resting = False  # every committed revision has been delivered
+        self._progress_requests: dict[WatchStream, int] = {}
+        self.delivered_revision = (
+            machine.revision
+        )  # synced watchers have been sent all events up to here
+        self._new_revision = asyncio.Event()
+        self._is_idle = False  # every committed revision has been delivered
         # Streams that wait for a catch-up worker, each at most once.
         self._ready: deque[WatchStream] = deque()
         self._work = asyncio.Semaphore(0)  # counts the entries of ``_ready``
@@ -102,32 +106,34 @@ class WatchHub:
         self._header = b""  # ``_head``, serialized as a field of a WatchResponse
         self._stopped = False
         # Cleared from a change of permissions until all watchers are checked again.
-        self._judged = asyncio.Event()
-        self._judged.set()
-        self._changes_of_rights = 0
-        self.share = Share(limits.stream_max_bytes)  # shared by the outboxes of all streams
+        self._authorized = asyncio.Event()
+        self._authorized.set()
+        self._auth_changes = 0
+        self.outbox_limit = OutboxLimit(
+            limits.stream_max_bytes
+        )  # shared by the outboxes of all streams
         self.fragment_bytes = limits.fragment_bytes
-        self.most_watchers_bytes = limits.watchers_bytes
+        self.max_watchers_bytes = limits.max_watchers_bytes
         self.watchers_bytes = 0  # estimated memory of the watchers of all streams
         self.events_total = 0
-        self.left_behind_total = 0
+        self.unsynced_total = 0
 
     # --- used by the server -----------------------------------------------------------------------
-    def advanced(self, _revision: int) -> None:
+    def on_revision(self, _revision: int) -> None:
         """Notify the hub that the committed revision has advanced. Call it on the event loop."""
-        if self._resting and not self._index.size and not self._progress_wanted:
-            self.delivered = self.machine.revision  # no watchers, so do not wake the task
+        if self._is_idle and not self._index.watcher_count and not self._progress_requests:
+            self.delivered_revision = self.machine.revision  # no watchers, so do not wake the task
         else:
-            self._news.set()
+            self._new_revision.set()
 
     async def run(self) -> None:
         """Deliver events until cancelled, then end every open stream with ServerStopped."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._distribute_news())
-                group.create_task(self._tick())
+                group.create_task(self._dispatch_loop())
+                group.create_task(self._progress_loop())
                 for _ in range(self.limits.catch_up_workers):
-                    group.create_task(self._catch_up())
+                    group.create_task(self._catch_up_loop())
         finally:
             self._stopped = True
             for stream in self._streams:
@@ -136,8 +142,8 @@ class WatchHub:
     async def watch(
         self,
         requests: AsyncIterator[rpc.WatchRequest],
-        send: Send,
-        refusal: Refusal = nothing_refused,
+        send: SendWatchResponses,
+        authorize: AuthorizeWatch = allow_all_watches,
     ) -> None:
         """Serve one client's watch stream, passing serialized WatchResponses to ``send`` in order.
 
@@ -148,44 +154,48 @@ class WatchHub:
         """
         if self._stopped:
             raise ServerStopped
-        stream = WatchStream(self, refusal)
+        stream = WatchStream(self, authorize)
         self._streams[stream] = None
-        self._divide()
-        part = self._parts[self._ticked]  # so that the first notification is a full interval away
-        part[stream] = None
+        self._update_outbox_limit()
+        slot = self._progress_slots[
+            self._current_slot
+        ]  # so that the first notification is a full interval away
+        slot[stream] = None
         try:
             await stream.serve(requests, send)
         finally:
-            del self._streams[stream], part[stream]
-            self._divide()
-            self._progress_wanted.pop(stream, None)
+            del self._streams[stream], slot[stream]
+            self._update_outbox_limit()
+            self._progress_requests.pop(stream, None)
 
-    def _divide(self) -> None:
+    def _update_outbox_limit(self) -> None:
         limits = self.limits
-        share = limits.queued_bytes // max(1, len(self._streams))
-        self.share.limit_bytes = min(limits.stream_max_bytes, max(limits.stream_min_bytes, share))
+        share = limits.max_queued_bytes // max(1, len(self._streams))
+        self.outbox_limit.limit_bytes = min(
+            limits.stream_max_bytes, max(limits.stream_min_bytes, share)
+        )
 
-    def hold(self) -> None:
+    def pause_for_auth_change(self) -> None:
         """Stop delivering events after a change of permissions, until watchers are reauthorized."""
-        self._changes_of_rights += 1
-        self._judged.clear()
+        self._auth_changes += 1
+        self._authorized.clear()
 
-    async def judge_again(self) -> None:
+    async def reauthorize_watchers(self) -> None:
         """Cancel the watchers that have lost their permission, then resume delivering events.
 
         etcd checks permissions only when a watcher is created.
         """
-        changes = self._changes_of_rights
+        changes = self._auth_changes
         for stream in list(self._streams):
-            stream.judge_again()
+            stream.reauthorize_watchers()
             await asyncio.sleep(0)
-        if changes == self._changes_of_rights:
-            self._judged.set()
+        if changes == self._auth_changes:
+            self._authorized.set()
 
-    async def _all_judged(self) -> None:
+    async def _wait_until_authorized(self) -> None:
         # A loop: the event may be cleared again before this task runs.
-        while not self._judged.is_set():
-            await self._judged.wait()
+        while not self._authorized.is_set():
+            await self._authorized.wait()
 
     @property
     def stream_count(self) -> int:
@@ -195,12 +205,12 @@ class WatchHub:
     @property
     def synced_count(self) -> int:
         """The number of synced watchers, which receive new revisions as they are committed."""
-        return self._index.size
+        return self._index.watcher_count
 
     @property
-    def behind_count(self) -> int:
+    def unsynced_count(self) -> int:
         """The number of unsynced watchers, which are catching up from the database."""
-        return sum(stream.behind_count for stream in self._streams)
+        return sum(stream.unsynced_count for stream in self._streams)
 
     @property
     def queued_bytes(self) -> int:
@@ -208,19 +218,19 @@ class WatchHub:
         return sum(stream.queued_bytes for stream in self._streams)
 
     # --- used by streams --------------------------------------------------------------------------
-    def header(self, revision: int) -> bytes:
+    def encoded_header(self, revision: int) -> bytes:
         """Return this member's response header for ``revision`` as a WatchResponse field."""
         head, term = self._head, self._replica.term
         if not self._header or head.revision != revision or head.raft_term != term:
             if not head.member_id:
                 head.cluster_id, head.member_id = self._replica.cluster_id, self._replica.member_id
             head.revision, head.raft_term = revision, term
-            self._header = field(HEADER, head.SerializeToString())
+            self._header = encode_message_field(HEADER_TAG, head.SerializeToString())
         return self._header
 
-    async def read(
-        self, interest: Interest, first: int, last: int, most_bytes: int, *, past: bool
-    ) -> Chunk:
+    async def read_events(
+        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int, *, catching_up: bool
+    ) -> EventChunk:
         """Read the events of revisions ``first`` to ``last``, until the chunk is full.
 
         The last few revisions are read on the event loop. During a read on a thread, more revisions
@@ -233,165 +243,179 @@ class WatchHub:
         """
         machine = self.machine
 
-        def query(session: Session) -> Chunk:
-            told_from = machine.compact_revision if past else NEVER_COMPACTED
+        def query(session: SqlConnection) -> EventChunk:
+            prev_kv_floor = machine.compact_revision if catching_up else NEVER_COMPACTED
             span = (first, last)
-            return read_chunk(session, self._history, interest, span, most_bytes, told_from)
+            return read_event_chunk(
+                session, self._history, watch_filter, span, max_bytes, prev_kv_floor
+            )
 
         return await self._read(query, last - first)
 
-    async def read_told(self, interest: Interest, first: int, last: int, most_bytes: int) -> Told:
+    async def read_bulk_events(
+        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
+    ) -> BulkEventChunk:
         """Read events like ``read_events`` for an unsynced watcher, encoded as one byte string."""
 
-        def query(session: Session) -> Told:
-            return read_told(session, self._history, interest, (first, last), most_bytes)
+        def query(session: SqlConnection) -> BulkEventChunk:
+            return read_bulk_event_chunk(
+                session, self._history, watch_filter, (first, last), max_bytes
+            )
 
         return await self._read(query, last - first)
 
-    async def _read(self, query: Callable[[Session], T], revisions: int) -> T:
-        if revisions < INLINE_REVISIONS:
-            return self._replica.read_now(query)
+    async def _read(self, query: Callable[[SqlConnection], T], revisions: int) -> T:
+        if revisions < MAX_INLINE_REVISIONS:
+            return self._replica.read_inline(query)
         return await self._replica.read(query)
 
-    def attach(self, watcher: Watcher) -> None:
+    def add_synced(self, watcher: Watcher) -> None:
         """Start delivering new revisions to ``watcher``, which must have caught up completely."""
-        assert watcher.next_revision > self.delivered
-        assert not watcher.synced
-        watcher.synced = True
-        self._previous_wanted += watcher.interest.previous
+        assert watcher.next_revision > self.delivered_revision
+        assert not watcher.is_synced
+        watcher.is_synced = True
+        self._prev_kv_watchers += watcher.watch_filter.with_prev_kv
         self._index.add(watcher.key, watcher.range_end, watcher)
 
-    def detach(self, watcher: Watcher) -> None:
+    def remove_synced(self, watcher: Watcher) -> None:
         """Stop delivering new revisions to a synced watcher."""
-        watcher.synced = False
-        self._previous_wanted -= watcher.interest.previous
+        watcher.is_synced = False
+        self._prev_kv_watchers -= watcher.watch_filter.with_prev_kv
         self._index.remove(watcher.key, watcher.range_end, watcher)
 
-    def schedule(self, stream: WatchStream) -> None:
+    def schedule_catch_up(self, stream: WatchStream) -> None:
         """Queue ``stream`` for one call of its ``catch_up`` method by a worker task."""
         self._ready.append(stream)
         self._work.release()
 
-    def want_progress(self, stream: WatchStream) -> None:
+    def request_progress(self, stream: WatchStream) -> None:
         """Make ``stream`` send a progress response as soon as the current revision is delivered."""
-        if self.delivered == self.machine.revision:
-            stream.answer_progress()
+        if self.delivered_revision == self.machine.revision:
+            stream.send_requested_progress()
         else:
-            self._progress_wanted.setdefault(stream, self.machine.revision)
+            self._progress_requests.setdefault(stream, self.machine.revision)
 
     # --- tasks ---------------------------------------------------------------------------------
-    async def _distribute_news(self) -> None:
+    async def _dispatch_loop(self) -> None:
         while True:
-            while self.delivered < self.machine.revision:
-                if not self._judged.is_set():
-                    await self._all_judged()
-                await self._distribute()
-                if self._progress_wanted:
-                    self._answer_progress()
+            while self.delivered_revision < self.machine.revision:
+                if not self._authorized.is_set():
+                    await self._wait_until_authorized()
+                await self._dispatch_next_chunk()
+                if self._progress_requests:
+                    self._send_requested_progress()
                 await asyncio.sleep(0)
-            self._news.clear()
-            self._resting = True
-            await self._news.wait()
-            self._resting = False
+            self._new_revision.clear()
+            self._is_idle = True
+            await self._new_revision.wait()
+            self._is_idle = False
 
-    def _answer_progress(self) -> None:
+    def _send_requested_progress(self) -> None:
         # Runs after every chunk, because under constant writes the hub may never become idle.
-        wanted = self._progress_wanted
-        for stream in [one for one, revision in wanted.items() if revision <= self.delivered]:
+        wanted = self._progress_requests
+        for stream in [
+            one for one, revision in wanted.items() if revision <= self.delivered_revision
+        ]:
             del wanted[stream]
-            stream.answer_progress()
+            stream.send_requested_progress()
 
-    async def _distribute(self) -> None:
-        first, last = self.delivered + 1, self.machine.revision
-        if not self._index.size:
-            self.delivered = last
+    async def _dispatch_next_chunk(self) -> None:
+        first, last = self.delivered_revision + 1, self.machine.revision
+        if not self._index.watcher_count:
+            self.delivered_revision = last
             return
         try:
-            interest = Interest(FROM_KEY, FROM_KEY, previous=self._previous_wanted > 0)
-            chunk = await self.read(interest, first, last, CHUNK_BYTES, past=False)
-        except TRANSIENT:
+            watch_filter = WatchFilter(
+                OPEN_RANGE_END, OPEN_RANGE_END, with_prev_kv=self._prev_kv_watchers > 0
+            )
+            chunk = await self.read_events(
+                watch_filter, first, last, CHUNK_BYTES, catching_up=False
+            )
+        except TRANSIENT_READ_ERRORS:
             chunk = None
         if chunk is not None:
             # The chunk was read completely, so it is valid even if it has been compacted since.
-            self._hand_out(chunk)
+            self._dispatch_chunk(chunk)
         elif first < self.machine.compact_revision:
-            self._leave_all_behind(first, last)
+            self._mark_all_unsynced(first, last)
         else:
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(READ_RETRY_DELAY_S)
 
-    def _hand_out(self, chunk: Chunk) -> None:
-        changes = chunk.changes
+    def _dispatch_chunk(self, chunk: EventChunk) -> None:
+        changes = chunk.events
         start = 0
         while start < len(changes):
             revision = changes[start].revision
             end = start + 1
             while end < len(changes) and changes[end].revision == revision:
                 end += 1
-            self._hand_out_revision(revision, changes[start:end])
+            self._dispatch_revision(revision, changes[start:end])
             start = end
-        self.delivered = chunk.next_revision - 1
+        self.delivered_revision = chunk.next_revision - 1
 
-    def _hand_out_revision(self, revision: int, changes: list[Change]) -> None:
-        hits: dict[Span[Watcher], list[Change]] = {}
+    def _dispatch_revision(self, revision: int, changes: list[EncodedEvent]) -> None:
+        hits: dict[WatcherGroup[Watcher], list[EncodedEvent]] = {}
         for change in changes:
-            for span in self._index.matching(change.key):
+            for span in self._index.groups_for_key(change.key):
                 hits.setdefault(span, []).append(change)
-        header = self.header(revision) if hits else b""
+        header = self.encoded_header(revision) if hits else b""
         for span, hit in hits.items():
             shared: dict[tuple[object, ...], list[bytes] | None] = {}
             for watcher in list(span.watchers):
                 if watcher.next_revision <= revision:
-                    self._hand_to(watcher, revision, header, hit, shared)
+                    self._dispatch_to_watcher(watcher, revision, header, hit, shared)
 
-    def _hand_to(
+    def _dispatch_to_watcher(
         self,
         watcher: Watcher,
         revision: int,
         header: bytes,
-        changes: list[Change],
+        changes: list[EncodedEvent],
         shared: dict[tuple[object, ...], list[bytes] | None],
     ) -> None:
-        shape = watcher.shape
+        shape = watcher.response_cache_key
         if shape not in shared:
-            events = watcher.select(changes)
-            whole = watcher.responses(header, events) if events else []
+            events = watcher.select_events(changes)
+            whole = watcher.build_responses(header, events) if events else []
             shared[shape] = None if events is None else whole
         responses = shared[shape]
-        if responses is None or (responses and not watcher.stream.outbox.offer(responses)):
-            self._leave_behind(watcher, revision)
+        if responses is None or (responses and not watcher.stream.outbox.try_put(responses)):
+            self._mark_unsynced(watcher, revision)
             return
         if responses:
-            watcher.idle = False
+            watcher.is_idle = False
             self.events_total += len(changes)
 
-    def _leave_behind(self, watcher: Watcher, revision: int) -> None:
+    def _mark_unsynced(self, watcher: Watcher, revision: int) -> None:
         watcher.next_revision = max(watcher.next_revision, revision)
-        self.left_behind_total += 1
-        self.detach(watcher)
-        watcher.stream.leave_behind(watcher)
+        self.unsynced_total += 1
+        self.remove_synced(watcher)
+        watcher.stream.add_unsynced(watcher)
 
-    def _leave_all_behind(self, first: int, last: int) -> None:
+    def _mark_all_unsynced(self, first: int, last: int) -> None:
         # A compaction or an installed snapshot has removed history that was not delivered yet.
         for watcher in self._index.watchers():
             if watcher.next_revision <= last:
-                self._leave_behind(watcher, first)
-        self.delivered = last
+                self._mark_unsynced(watcher, first)
+        self.delivered_revision = last
 
-    async def _catch_up(self) -> None:
-        ASKER.set(self)  # schedule these long reads as a separate client, to protect short reads
+    async def _catch_up_loop(self) -> None:
+        CURRENT_CLIENT.set(
+            self
+        )  # schedule these long reads as a separate client, to protect short reads
         while True:
             await self._work.acquire()
-            await self._all_judged()
+            await self._wait_until_authorized()
             await self._ready.popleft().catch_up()
 
-    async def _tick(self) -> None:
-        interval_s = self.limits.progress_interval_s / TICKS
+    async def _progress_loop(self) -> None:
+        interval_s = self.limits.progress_interval_s / PROGRESS_SLOTS
         while True:
-            await asyncio.sleep(interval_s * (1 + JITTER * self._random.random()))
-            self._ticked = (self._ticked + 1) % TICKS
-            part = self._parts[self._ticked]
-            for number, stream in enumerate(list(part), 1):
-                if stream in part:
-                    stream.tick_progress()
-                if number % STREAMS_PER_STEP == 0:
+            await asyncio.sleep(interval_s * (1 + PROGRESS_JITTER * self._random.random()))
+            self._current_slot = (self._current_slot + 1) % PROGRESS_SLOTS
+            slot = self._progress_slots[self._current_slot]
+            for number, stream in enumerate(list(slot), 1):
+                if stream in slot:
+                    stream.send_periodic_progress()
+                if number % STREAMS_PER_YIELD == 0:
                     await asyncio.sleep(0)

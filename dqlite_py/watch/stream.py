@@ -8,42 +8,54 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from itertools import islice
 from typing import Protocol
 
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.store import FROM_KEY
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.store import OPEN_RANGE_END
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.records import dataclass
-from dqlite_py.watch.history import CHUNK_BYTES, RETRY_S, TRANSIENT, Change, Chunk, Interest, Told
+from dqlite_py.watch.history import (
+    CHUNK_BYTES,
+    READ_RETRY_DELAY_S,
+    TRANSIENT_READ_ERRORS,
+    BulkEventChunk,
+    EncodedEvent,
+    EventChunk,
+    WatchFilter,
+)
 
-MOST_RESPONSES = 1024
-BATCH_BYTES = 12 * 1024  # limit for responses sent together: one HTTP/2 frame, with gRPC prefixes
-WATCHER_BYTES = 1024  # estimated memory of a watcher without its keys
+MAX_QUEUED_RESPONSES = 1024
+SEND_BATCH_BYTES = (
+    12 * 1024
+)  # limit for responses sent together: one HTTP/2 frame, with gRPC prefixes
+WATCHER_OVERHEAD_BYTES = 1024  # estimated memory of a watcher without its keys
 _FRAGMENT = rpc.WatchResponse(fragment=True).SerializeToString()
 
 INVALID_WATCH_ID = -1
-COMPACTED_TEXT = "etcdserver: mvcc: required revision has been compacted"
-EMPTY_TEXT = "mvcc: watcher range is empty"
-DUPLICATE_TEXT = "mvcc: duplicate watch ID provided on the WatchStream"
-TOO_MANY_TEXT = "rpc error: code = ResourceExhausted desc = etcdserver: too many requests"
+COMPACTED_CANCEL_REASON = "etcdserver: mvcc: required revision has been compacted"
+EMPTY_RANGE_CANCEL_REASON = "mvcc: watcher range is empty"
+DUPLICATE_ID_CANCEL_REASON = "mvcc: duplicate watch ID provided on the WatchStream"
+TOO_MANY_WATCHERS_CANCEL_REASON = (
+    "rpc error: code = ResourceExhausted desc = etcdserver: too many requests"
+)
 
 # Sends one serialized response, or a list of them.
-Send = Callable[[bytes | list[bytes]], Awaitable[None]]
+SendWatchResponses = Callable[[bytes | list[bytes]], Awaitable[None]]
 # Returns a cancel reason if the client may not create the watcher, otherwise "".
-Refusal = Callable[[rpc.WatchCreateRequest], str]
+AuthorizeWatch = Callable[[rpc.WatchCreateRequest], str]
 
 
-def nothing_refused(_request: rpc.WatchCreateRequest) -> str:
+def allow_all_watches(_request: rpc.WatchCreateRequest) -> str:
     """Authorize every watch request by returning an empty cancel reason."""
     return ""
 
 
 @dataclass(slots=True)
-class Share:
+class OutboxLimit:
     """The size limit shared by all outboxes. The hub adjusts it as streams open and close."""
 
     limit_bytes: int
 
 
-class Outbox:
+class WatchOutbox:
     """The bounded FIFO queue of serialized responses of one watch stream.
 
     An empty outbox accepts one response of any size. Responses to the client's own requests must
@@ -51,16 +63,16 @@ class Outbox:
     handles a request instead.
     """
 
-    def __init__(self, share: Share) -> None:
-        self._share = share
+    def __init__(self, limit: OutboxLimit) -> None:
+        self._limit = limit
         self._queue: deque[bytes] = deque()
         self._bytes = 0
         self._full = False
-        self._wanted_bytes = 0  # since the outbox last had capacity
+        self._largest_rejected_bytes = 0  # since the outbox last had capacity
         # The send loop waits on this while the queue is empty.
         self._wake: asyncio.Future[None] | None = None
-        self._room = asyncio.Event()
-        self._room.set()
+        self._capacity = asyncio.Event()
+        self._capacity.set()
         self._failure: Exception | None = None
         self._sending: asyncio.Task[None] | None = None
 
@@ -70,16 +82,16 @@ class Outbox:
         return self._bytes
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether ``try_put`` may succeed. A full outbox must drain to half its limit first."""
         return not self._full
 
-    def offer(self, responses: list[bytes]) -> bool:
+    def try_put(self, responses: list[bytes]) -> bool:
         """Queue all of ``responses`` and return True, or queue none if they do not fit."""
         size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
-        if self._full or (self._queue and self._bytes + size > self._share.limit_bytes):
-            self._wanted_bytes = max(self._wanted_bytes, size)
-            self._fill()
+        if self._full or (self._queue and self._bytes + size > self._limit.limit_bytes):
+            self._largest_rejected_bytes = max(self._largest_rejected_bytes, size)
+            self._mark_full()
             return False
         self.put(responses, size)
         return True
@@ -94,8 +106,8 @@ class Outbox:
             self._wake = None
             if not wake.done():
                 wake.set_result(None)
-        if self._bytes >= self._share.limit_bytes or len(queue) >= MOST_RESPONSES:
-            self._fill()
+        if self._bytes >= self._limit.limit_bytes or len(queue) >= MAX_QUEUED_RESPONSES:
+            self._mark_full()
 
     def fail(self, error: Exception) -> None:
         """Make ``send_loop`` raise ``error`` immediately, even if a slow client blocks it."""
@@ -104,11 +116,11 @@ class Outbox:
             if self._sending is not None:
                 self._sending.cancel()
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait until the outbox is no longer full."""
-        await self._room.wait()
+        await self._capacity.wait()
 
-    async def send_all(self, send: Send, drained: Callable[[], None]) -> None:
+    async def send_loop(self, send: SendWatchResponses, drained: Callable[[], None]) -> None:
         """Send the queued responses in order until cancelled. This must run in a task of its own.
 
         ``drained`` is called whenever a full outbox has capacity again. Raises the error passed to
@@ -126,7 +138,7 @@ class Outbox:
                     for _ in range(count):
                         queue.popleft()
                     self._bytes -= size
-                    if self._full and self._has_drained():
+                    if self._full and self._reopen_if_drained():
                         drained()
                 self._wake = loop.create_future()
                 await self._wake
@@ -141,28 +153,28 @@ class Outbox:
         """Return the number of responses to send together, at least one, and their total size."""
         count = size = 0
         for response in self._queue:
-            if count and size + len(response) > BATCH_BYTES:
+            if count and size + len(response) > SEND_BATCH_BYTES:
                 break
             count += 1
             size += len(response)
         return count, size
 
-    def _fill(self) -> None:
+    def _mark_full(self) -> None:
         self._full = True
-        self._room.clear()
+        self._capacity.clear()
 
-    def _has_drained(self) -> bool:
+    def _reopen_if_drained(self) -> bool:
         """Mark a full outbox as having capacity if it has drained enough, and return whether it
         has.
         """
-        limit_bytes = self._share.limit_bytes
-        room_bytes = min(limit_bytes // 2, limit_bytes - self._wanted_bytes)
+        limit_bytes = self._limit.limit_bytes
+        room_bytes = min(limit_bytes // 2, limit_bytes - self._largest_rejected_bytes)
         if not self._queue or (
-            self._bytes <= room_bytes and len(self._queue) <= MOST_RESPONSES // 2
+            self._bytes <= room_bytes and len(self._queue) <= MAX_QUEUED_RESPONSES // 2
         ):
             self._full = False
-            self._wanted_bytes = 0
-            self._room.set()
+            self._largest_rejected_bytes = 0
+            self._capacity.set()
             return True
         return False
 
@@ -176,18 +188,18 @@ class Watcher:
     """
 
     __slots__ = (
+        "encoded_id",
         "fragment_bytes",
         "id",
-        "id_field",
-        "idle",
-        "interest",
+        "is_idle",
+        "is_synced",
         "next_revision",
         "progress_notify",
         "range_end",
-        "shape",
+        "response_cache_key",
         "start_revision",
         "stream",
-        "synced",
+        "watch_filter",
     )
 
     def __init__(
@@ -200,77 +212,77 @@ class Watcher:
     ) -> None:
         self.stream = stream
         self.id = watch_id
-        self.id_field = rpc.WatchResponse(watch_id=watch_id).SerializeToString()
-        self.interest = interest_of(request)
+        self.encoded_id = rpc.WatchResponse(watch_id=watch_id).SerializeToString()
+        self.watch_filter = filter_from_request(request)
         self.range_end = request.range_end
         self.start_revision = request.start_revision
         self.next_revision = next_revision
         self.progress_notify = request.progress_notify
         self.fragment_bytes = fragment_bytes if request.fragment else None
         # Watchers with the same cache key get identical bytes for the same header and events.
-        self.shape: tuple[object, ...] = (
+        self.response_cache_key: tuple[object, ...] = (
             watch_id,
-            self.interest.left_out,
-            self.interest.previous,
+            self.watch_filter.excluded_types,
+            self.watch_filter.with_prev_kv,
             self.fragment_bytes,
         )
-        self.synced = False
-        self.idle = True  # no events were sent since the last periodic progress notification
+        self.is_synced = False
+        self.is_idle = True  # no events were sent since the last periodic progress notification
 
     @property
     def size_bytes(self) -> int:
         """The estimated memory use of the watcher, in bytes."""
-        return WATCHER_BYTES + len(self.interest.key) + len(self.range_end)
+        return WATCHER_OVERHEAD_BYTES + len(self.watch_filter.key) + len(self.range_end)
 
     @property
     def key(self) -> bytes:
         """The watched key, or the first key of the watched range."""
-        return self.interest.key
+        return self.watch_filter.key
 
-    def select(self, changes: Sequence[Change]) -> list[bytes] | None:
+    def select_events(self, changes: Sequence[EncodedEvent]) -> list[bytes] | None:
         """Return the serialized events that pass this watcher's filter.
 
         Returns None if the watcher wants previous values and they were not read.
         """
-        _, _, left_out, previous = self.interest
+        _, _, excluded_types, previous = self.watch_filter
         events = []
         for change in changes:
-            if change.type in left_out:
+            if change.type in excluded_types:
                 continue
-            event = change.full if previous else change.plain
+            event = change.with_prev_kv if previous else change.without_prev_kv
             if event is None:
                 return None
             events.append(event)
         return events
 
-    def responses(self, header: bytes, events: Sequence[bytes]) -> list[bytes]:
+    def build_responses(self, header: bytes, events: Sequence[bytes]) -> list[bytes]:
         """Assemble serialized WatchResponses from ``header`` and ``events``, fragmenting if
         enabled.
         """
-        prefix = header + self.id_field
+        prefix = header + self.encoded_id
         if self.fragment_bytes is None or len(events) < 2:
             return [prefix + b"".join(events)]
-        return fragments(prefix, events, self.fragment_bytes)
+        return fragment_response(prefix, events, self.fragment_bytes)
 
 
-def interest_of(request: rpc.WatchCreateRequest) -> Interest:
+def filter_from_request(request: rpc.WatchCreateRequest) -> WatchFilter:
     """Return the key range and the event options of a WatchCreateRequest."""
-    return Interest(
+    return WatchFilter(
         key=request.key or b"\x00",  # etcd behaviour
         range_end=request.range_end,
         # The number of each filter equals the number of the event type that it excludes.
-        left_out=frozenset(request.filters),
-        previous=request.prev_kv,
+        excluded_types=frozenset(request.filters),
+        with_prev_kv=request.prev_kv,
     )
 
 
-def is_empty(interest: Interest) -> bool:
+def is_empty_range(watch_filter: WatchFilter) -> bool:
     """Return whether the watched range cannot contain any key."""
-    end = interest.range_end
-    return end not in {b"", FROM_KEY} and interest.key >= end
+    end = watch_filter.range_end
+    return end not in {b"", OPEN_RANGE_END} and watch_filter.key >= end
 
 
-def fragments(prefix: bytes, events: Sequence[bytes], most_bytes: int) -> list[bytes]:
+def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) -> list[bytes]:
     """Assemble ``events`` into one response, or into several fragments below ``max_bytes`` each.
 
     A protobuf message is the concatenation of its fields, so responses are built from parts that
@@ -279,12 +291,12 @@ def fragments(prefix: bytes, events: Sequence[bytes], most_bytes: int) -> list[b
     exceed the limit (etcd behaviour).
     """
     size = len(prefix) + sum(map(len, events))
-    if size < most_bytes or len(events) < 2:
+    if size < max_bytes or len(events) < 2:
         return [prefix + b"".join(events)]
     parts: list[list[bytes]] = [[]]
     empty = size = len(prefix) + len(_FRAGMENT)
     for event in events:
-        if parts[-1] and size + len(event) >= most_bytes:
+        if parts[-1] and size + len(event) >= max_bytes:
             parts.append([])
             size = empty
         parts[-1].append(event)
@@ -296,35 +308,37 @@ def fragments(prefix: bytes, events: Sequence[bytes], most_bytes: int) -> list[b
 class Watchable(Protocol):
     """The part of ``WatchHub`` that a stream uses. The hub documents each member in full."""
 
-    machine: EtcdMachine
-    share: Share
-    delivered: int
+    machine: EtcdStateMachine
+    outbox_limit: OutboxLimit
+    delivered_revision: int
     fragment_bytes: int
-    most_watchers_bytes: int
+    max_watchers_bytes: int
     watchers_bytes: int
     events_total: int
 
-    def header(self, revision: int) -> bytes:
+    def encoded_header(self, revision: int) -> bytes:
         """Return this member's response header, encoded as a WatchResponse field."""
 
-    async def read(
-        self, interest: Interest, first: int, last: int, most_bytes: int, *, past: bool
-    ) -> Chunk:
+    async def read_events(
+        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int, *, catching_up: bool
+    ) -> EventChunk:
         """Read one chunk of the events from revision ``first`` to ``last``."""
 
-    async def read_told(self, interest: Interest, first: int, last: int, most_bytes: int) -> Told:
+    async def read_bulk_events(
+        self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
+    ) -> BulkEventChunk:
         """Read one chunk of events as a single run of encoded WatchResponse fields."""
 
-    def attach(self, watcher: Watcher) -> None:
+    def add_synced(self, watcher: Watcher) -> None:
         """Start to deliver new revisions to a watcher that has caught up."""
 
-    def detach(self, watcher: Watcher) -> None:
+    def remove_synced(self, watcher: Watcher) -> None:
         """Stop delivering new revisions to a watcher."""
 
-    def schedule(self, stream: WatchStream) -> None:
+    def schedule_catch_up(self, stream: WatchStream) -> None:
         """Queue a stream for one call of ``catch_up`` by a worker task."""
 
-    def want_progress(self, stream: WatchStream) -> None:
+    def request_progress(self, stream: WatchStream) -> None:
         """Have the stream send a progress response once the current revision is delivered."""
 
 
@@ -336,12 +350,12 @@ class WatchStream:
     one chunk at a time, whenever the outbox has capacity.
     """
 
-    def __init__(self, hub: Watchable, refusal: Refusal) -> None:
+    def __init__(self, hub: Watchable, authorize: AuthorizeWatch) -> None:
         self._hub = hub
-        self._refused = refusal
-        self.outbox = Outbox(hub.share)
+        self._authorize = authorize
+        self.outbox = WatchOutbox(hub.outbox_limit)
         self._watchers: dict[int, Watcher] = {}
-        self._behind: dict[Watcher, None] = {}  # an ordered set: the order in which they catch up
+        self._unsynced: dict[Watcher, None] = {}  # an ordered set: the order in which they catch up
         self._next_id = 0
         self._scheduled = False  # the stream is queued for, or being served by, a catch-up worker
 
@@ -349,7 +363,7 @@ class WatchStream:
     async def serve(
         self,
         requests: AsyncIterator[rpc.WatchRequest],
-        send: Send,
+        send: SendWatchResponses,
     ) -> None:
         """Handle ``requests`` and send responses until cancelled or failed.
 
@@ -357,15 +371,15 @@ class WatchStream:
         """
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self.outbox.send_all(send, self._schedule))
+                group.create_task(self.outbox.send_loop(send, self._schedule))
                 async for request in requests:
-                    await self.outbox.room()
+                    await self.outbox.wait_for_capacity()
                     self._handle(request)
         except BaseExceptionGroup as failures:
             raise failures.exceptions[0] from None
         finally:
             for watcher in list(self._watchers.values()):
-                self._forget(watcher)
+                self._remove_watcher(watcher)
 
     def fail(self, error: Exception) -> None:
         """End the stream with ``error``."""
@@ -378,40 +392,40 @@ class WatchStream:
             case "cancel_request":
                 self._cancel(request.cancel_request.watch_id)
             case "progress_request":
-                self._hub.want_progress(self)
+                self._hub.request_progress(self)
             case None:
                 pass  # etcd behaviour: ignored
 
     def _create(self, request: rpc.WatchCreateRequest) -> None:
-        reason = self._refusal(request)
+        reason = self._rejection_reason(request)
         if reason:
-            self._answer(INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
+            self._respond(INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
             return
         watch_id = request.watch_id or self._free_id()
         start = request.start_revision or self._hub.machine.revision + 1
         watcher = Watcher(self, watch_id, request, start, self._hub.fragment_bytes)
         self._watchers[watch_id] = watcher
         self._hub.watchers_bytes += watcher.size_bytes
-        self._answer(watch_id, created=True)
+        self._respond(watch_id, created=True)
         if start < self._hub.machine.compact_revision:
             self._cancel_compacted(watcher)
-        elif start > self._hub.delivered:
-            self._hub.attach(watcher)
+        elif start > self._hub.delivered_revision:
+            self._hub.add_synced(watcher)
         else:
-            self.leave_behind(watcher)
+            self.add_unsynced(watcher)
 
-    def _refusal(self, request: rpc.WatchCreateRequest) -> str:
-        reason = self._refused(request)
+    def _rejection_reason(self, request: rpc.WatchCreateRequest) -> str:
+        reason = self._authorize(request)
         if reason:
             return reason
-        if is_empty(interest_of(request)):
-            return EMPTY_TEXT
+        if is_empty_range(filter_from_request(request)):
+            return EMPTY_RANGE_CANCEL_REASON
         if request.start_revision < 0:
-            return COMPACTED_TEXT
+            return COMPACTED_CANCEL_REASON
         if request.watch_id and request.watch_id in self._watchers:
-            return DUPLICATE_TEXT
-        if self._hub.watchers_bytes >= self._hub.most_watchers_bytes:
-            return TOO_MANY_TEXT
+            return DUPLICATE_ID_CANCEL_REASON
+        if self._hub.watchers_bytes >= self._hub.max_watchers_bytes:
+            return TOO_MANY_WATCHERS_CANCEL_REASON
         return ""
 
     def _free_id(self) -> int:
@@ -423,25 +437,25 @@ class WatchStream:
     def _cancel(self, watch_id: int) -> None:
         watcher = self._watchers.get(watch_id)
         if watcher is not None:
-            self._forget(watcher)
-            self._answer(watch_id, canceled=True)
+            self._remove_watcher(watcher)
+            self._respond(watch_id, canceled=True)
 
-    def _answer(self, watch_id: int, **fields: bool | str) -> None:
-        header = self._hub.header(self._hub.machine.revision)
+    def _respond(self, watch_id: int, **fields: bool | str) -> None:
+        header = self._hub.encoded_header(self._hub.machine.revision)
         message = rpc.WatchResponse(watch_id=watch_id, **fields)  # type: ignore[arg-type]
         self._put(header + message.SerializeToString())
 
     def _put(self, response: bytes) -> None:
         self.outbox.put([response], len(response))
 
-    def judge_again(self) -> None:
+    def reauthorize_watchers(self) -> None:
         """Cancel the watchers whose key range the client is no longer permitted to read."""
         for watcher in list(self._watchers.values()):
             wanted = rpc.WatchCreateRequest(key=watcher.key, range_end=watcher.range_end)
-            reason = self._refused(wanted)
+            reason = self._authorize(wanted)
             if reason:
-                self._forget(watcher)
-                self._answer(watcher.id, canceled=True, cancel_reason=reason)
+                self._remove_watcher(watcher)
+                self._respond(watcher.id, canceled=True, cancel_reason=reason)
 
     # --- used by the hub --------------------------------------------------------------------------
     @property
@@ -450,33 +464,33 @@ class WatchStream:
         return self.outbox.queued_bytes
 
     @property
-    def behind_count(self) -> int:
+    def unsynced_count(self) -> int:
         """The number of this stream's watchers that are still catching up."""
-        return len(self._behind)
+        return len(self._unsynced)
 
-    def leave_behind(self, watcher: Watcher) -> None:
+    def add_unsynced(self, watcher: Watcher) -> None:
         """Make ``watcher``, which must not be synced, catch up from the database."""
-        self._behind[watcher] = None
+        self._unsynced[watcher] = None
         self._schedule()
 
-    def answer_progress(self) -> None:
+    def send_requested_progress(self) -> None:
         """Respond to a progress request, unless any watcher is unsynced (etcd behaviour)."""
-        delivered = self._hub.delivered
+        delivered = self._hub.delivered_revision
         watchers = self._watchers.values()
-        if watchers and all(w.synced and w.start_revision <= delivered for w in watchers):
+        if watchers and all(w.is_synced and w.start_revision <= delivered for w in watchers):
             message = rpc.WatchResponse(watch_id=INVALID_WATCH_ID)
-            self._put(self._hub.header(delivered) + message.SerializeToString())
+            self._put(self._hub.encoded_header(delivered) + message.SerializeToString())
 
-    def tick_progress(self) -> None:
+    def send_periodic_progress(self) -> None:
         """Send a progress notification to idle, synced watchers that set ``progress_notify``."""
-        delivered = self._hub.delivered
+        delivered = self._hub.delivered_revision
         for watcher in self._watchers.values():
-            if not watcher.progress_notify or not watcher.synced:
+            if not watcher.progress_notify or not watcher.is_synced:
                 continue
-            if watcher.idle and watcher.start_revision <= delivered and self.outbox.has_room:
-                for response in watcher.responses(self._hub.header(delivered), []):
+            if watcher.is_idle and watcher.start_revision <= delivered and self.outbox.has_capacity:
+                for response in watcher.build_responses(self._hub.encoded_header(delivered), []):
                     self._put(response)
-            watcher.idle = True
+            watcher.is_idle = True
 
     async def catch_up(self) -> None:
         """Send one chunk of history to the unsynced watcher that has waited longest.
@@ -485,48 +499,50 @@ class WatchStream:
         overlap.
         """
         try:
-            await self._serve_one_behind()
+            await self._catch_up_one_watcher()
         except Exception as error:  # ends the stream; ``serve`` raises the error
             self.fail(error)
         self._scheduled = False
         self._schedule()
 
-    async def _serve_one_behind(self) -> None:
-        if not self._behind or not self.outbox.has_room:
+    async def _catch_up_one_watcher(self) -> None:
+        if not self._unsynced or not self.outbox.has_capacity:
             return
-        watcher = next(iter(self._behind))
+        watcher = next(iter(self._unsynced))
         if watcher.next_revision < self._hub.machine.compact_revision:
             self._cancel_compacted(watcher)
-        elif watcher.next_revision <= self._hub.delivered:
-            await self._read_on(watcher)
-        if watcher in self._behind and watcher.next_revision > self._hub.delivered:
-            del self._behind[watcher]
-            self._hub.attach(watcher)
+        elif watcher.next_revision <= self._hub.delivered_revision:
+            await self._send_next_chunk(watcher)
+        if watcher in self._unsynced and watcher.next_revision > self._hub.delivered_revision:
+            del self._unsynced[watcher]
+            self._hub.add_synced(watcher)
 
-    async def _read_on(self, watcher: Watcher) -> None:
+    async def _send_next_chunk(self, watcher: Watcher) -> None:
         hub, first = self._hub, watcher.next_revision
         # Read no more than the outbox can hold.
-        most_bytes = min(CHUNK_BYTES, hub.share.limit_bytes)
+        max_bytes = min(CHUNK_BYTES, hub.outbox_limit.limit_bytes)
         try:
-            events, number, next_revision = await self._next_events(watcher, most_bytes)
-        except TRANSIENT:
+            events, number, next_revision = await self._next_events(watcher, max_bytes)
+        except TRANSIENT_READ_ERRORS:
             if first >= hub.machine.compact_revision:
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(READ_RETRY_DELAY_S)
             return
-        if watcher not in self._behind:
+        if watcher not in self._unsynced:
             return  # the watcher was cancelled during the read
         if number:
-            if not self.outbox.offer(watcher.responses(hub.header(hub.machine.revision), events)):
+            if not self.outbox.try_put(
+                watcher.build_responses(hub.encoded_header(hub.machine.revision), events)
+            ):
                 return
-            watcher.idle = False
+            watcher.is_idle = False
             hub.events_total += number
         watcher.next_revision = next_revision
         # Move the watcher to the end, so that unsynced watchers are served round-robin.
-        del self._behind[watcher]
-        self._behind[watcher] = None
+        del self._unsynced[watcher]
+        self._unsynced[watcher] = None
 
     async def _next_events(
-        self, watcher: Watcher, most_bytes: int
+        self, watcher: Watcher, max_bytes: int
     ) -> tuple[Sequence[bytes], int, int]:
         """Read a watcher's next chunk; return the encoded events, their count and the next
         revision.
@@ -534,30 +550,38 @@ class WatchStream:
         Events are encoded individually only for a single key, or for filters, previous values or
         fragments.
         """
-        hub, interest, first = self._hub, watcher.interest, watcher.next_revision
-        is_special = interest.left_out or interest.previous or watcher.fragment_bytes is not None
-        if interest.range_end and not is_special:
-            told = await hub.read_told(interest, first, hub.delivered, most_bytes)
-            return [told.fields], told.events, told.next_revision
-        chunk = await hub.read(interest, first, hub.delivered, most_bytes, past=True)
-        events = [change.full or change.plain for change in chunk.changes]
+        hub, watch_filter, first = self._hub, watcher.watch_filter, watcher.next_revision
+        is_special = (
+            watch_filter.excluded_types
+            or watch_filter.with_prev_kv
+            or watcher.fragment_bytes is not None
+        )
+        if watch_filter.range_end and not is_special:
+            bulk = await hub.read_bulk_events(
+                watch_filter, first, hub.delivered_revision, max_bytes
+            )
+            return [bulk.data], bulk.event_count, bulk.next_revision
+        chunk = await hub.read_events(
+            watch_filter, first, hub.delivered_revision, max_bytes, catching_up=True
+        )
+        events = [change.with_prev_kv or change.without_prev_kv for change in chunk.events]
         return events, len(events), chunk.next_revision
 
     def _cancel_compacted(self, watcher: Watcher) -> None:
-        self._forget(watcher)
+        self._remove_watcher(watcher)
         message = rpc.WatchResponse(
             watch_id=watcher.id, canceled=True, compact_revision=self._hub.machine.compact_revision
         )
-        self._put(self._hub.header(0) + message.SerializeToString())
+        self._put(self._hub.encoded_header(0) + message.SerializeToString())
 
-    def _forget(self, watcher: Watcher) -> None:
+    def _remove_watcher(self, watcher: Watcher) -> None:
         del self._watchers[watcher.id]
         self._hub.watchers_bytes -= watcher.size_bytes
-        self._behind.pop(watcher, None)
-        if watcher.synced:
-            self._hub.detach(watcher)
+        self._unsynced.pop(watcher, None)
+        if watcher.is_synced:
+            self._hub.remove_synced(watcher)
 
     def _schedule(self) -> None:
-        if self._behind and not self._scheduled and self.outbox.has_room:
+        if self._unsynced and not self._scheduled and self.outbox.has_capacity:
             self._scheduled = True
-            self._hub.schedule(self)
+            self._hub.schedule_catch_up(self)

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from dqlite_py.api.calls import Calls
-from dqlite_py.api.gateway import Gateway
-from dqlite_py.api.routes import Access, Call, Send, route, table
+from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.gateway import JsonGateway
+from dqlite_py.api.routes import Access, CallContext, SendResponse, make_route, routes_by_path
 from dqlite_py.api.status import Code
-from dqlite_py.api.web_callers import WebCallers
+from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.errors import LeaseNotFound
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -26,35 +26,39 @@ class Site:
     """A gateway with fake Range, LeaseKeepAlive, Watch and Snapshot handlers."""
 
     def __init__(self, origins: tuple[str, ...] = ("*",)) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[CallContext] = []
         self.failures: list[tuple[str, str]] = []
         self.error: Exception | None = None
         self.waiting = 0
         routes = [
-            route("/etcdserverpb.KV/Range", self.range, Access.JUDGED),
-            route("/etcdserverpb.Lease/LeaseKeepAlive", self.keep_alive, Access.ANYBODY),
-            route("/etcdserverpb.Watch/Watch", self.watch, Access.ANYBODY),
-            route("/etcdserverpb.Maintenance/Snapshot", self.snapshot, Access.ROOT_HERE),
+            make_route("/etcdserverpb.KV/Range", self.range, Access.SERVICE_AUTHORIZES),
+            make_route("/etcdserverpb.Lease/LeaseKeepAlive", self.keep_alive, Access.PUBLIC),
+            make_route("/etcdserverpb.Watch/Watch", self.watch, Access.PUBLIC),
+            make_route("/etcdserverpb.Maintenance/Snapshot", self.snapshot, Access.ROOT_LOCAL),
         ]
-        self.told = Calls(routes, lambda path, error: self.failures.append((path, repr(error))))
+        self.told = CallDispatcher(
+            routes, lambda path, error: self.failures.append((path, repr(error)))
+        )
         users: Any = NoUsers()
-        callers = WebCallers(users, origins)
-        self.gateway = Gateway(table(routes), self.told, callers, most_message_bytes=MOST_BYTES)
+        callers = HttpAuthenticator(users, origins)
+        self.gateway = JsonGateway(
+            routes_by_path(routes), self.told, callers, max_message_bytes=MOST_BYTES
+        )
 
     @property
     def handled(self) -> list[tuple[str, Code]]:
         """The finished calls as (method, status). Asserts that none is still running."""
         ended = [
             (path.rpartition("/")[2], code)
-            for path, begun in self.told.begun.items()
+            for path, begun in self.told.calls_started.items()
             for code in Code
-            for _ in range(self.told.ended([path], [code]))
+            for _ in range(self.told.finished_count([path], [code]))
             if begun
         ]
-        assert len(ended) == sum(self.told.begun.values())
+        assert len(ended) == sum(self.told.calls_started.values())
         return ended
 
-    async def range(self, asked: rpc.RangeRequest, call: Call) -> rpc.RangeResponse:
+    async def range(self, asked: rpc.RangeRequest, call: CallContext) -> rpc.RangeResponse:
         self.calls.append(call)
         if self.error is not None:
             raise self.error
@@ -70,20 +74,26 @@ class Site:
         finally:
             self.waiting -= 1
 
-    async def keep_alive(self, asked: AsyncIterator[Any], send: Send, _call: Call) -> None:
+    async def keep_alive(
+        self, asked: AsyncIterator[Any], send: SendResponse, _call: CallContext
+    ) -> None:
         async for one in asked:
             if one.ID == 13:
                 raise self.error or LeaseNotFound
             await send(rpc.LeaseKeepAliveResponse(ID=one.ID, TTL=10))
 
-    async def watch(self, asked: AsyncIterator[Any], send: Send, _call: Call) -> None:
+    async def watch(
+        self, asked: AsyncIterator[Any], send: SendResponse, _call: CallContext
+    ) -> None:
         # Like the real handler, this sends bytes and outlives the request stream.
         async for one in asked:
             answer = rpc.WatchResponse(watch_id=one.create_request.watch_id, created=True)
             await send(answer.SerializeToString())
         await self.forever()
 
-    async def snapshot(self, _asked: rpc.SnapshotRequest, send: Send, _call: Call) -> None:
+    async def snapshot(
+        self, _asked: rpc.SnapshotRequest, send: SendResponse, _call: CallContext
+    ) -> None:
         parts = [rpc.SnapshotResponse(remaining_bytes=left, blob=b"x") for left in (2, 1, 0)]
         await send(parts[0])
         await send([part.SerializeToString() for part in parts[1:]])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dqlite_py.api.gate import Gate
+from dqlite_py.api.gate import AccessGate
 from dqlite_py.auth.state import AuthState
 from dqlite_py.system.audit import AuditLog
 
@@ -26,7 +26,7 @@ class NoUsers:
     before_change = known
 
 
-def gate_of(replica: Any, election_timeout_s: float) -> Gate:
+def gate_of(replica: Any, election_timeout_s: float) -> AccessGate:
     """Return the access gate of a member on which authentication is disabled."""
     users: Any = NoUsers()
-    return Gate(users, replica, election_timeout_s=election_timeout_s)
+    return AccessGate(users, replica, election_timeout_s=election_timeout_s)

@@ -22,15 +22,15 @@ from dqlite_py.api import (
     sql,
     watch,
 )
-from dqlite_py.api.gate import Gate
-from dqlite_py.api.routes import Access, Call, Route, route, table
+from dqlite_py.api.gate import AccessGate
+from dqlite_py.api.routes import Access, CallContext, Route, make_route, routes_by_path
 from dqlite_py.auth.refusals import UserEmpty
 from dqlite_py.auth.state import AuthState
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.system.audit import AuditLog
 
 EXPECTED = {
-    Access.ANYBODY: {
+    Access.PUBLIC: {
         "etcdserverpb.Auth/Authenticate",
         "etcdserverpb.Auth/AuthStatus",
         "etcdserverpb.Watch/Watch",
@@ -45,7 +45,7 @@ EXPECTED = {
         "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
     },
-    Access.JUDGED: {
+    Access.SERVICE_AUTHORIZES: {
         *(
             f"etcdserverpb.KV/{name}"
             for name in ("Range", "RangeStream", "Put", "DeleteRange", "Txn")
@@ -64,16 +64,16 @@ EXPECTED = {
         "dqlite.v1.SQL/Interrupt",
         "dqlite.v1.SQL/ListDatabases",
     },
-    Access.USER: {"etcdserverpb.Cluster/MemberList", "etcdserverpb.Maintenance/Status"},
-    Access.USER_HERE: {"dqlite.v1.Admin/Describe", "dqlite.v1.Admin/Overview"},
+    Access.ANY_USER: {"etcdserverpb.Cluster/MemberList", "etcdserverpb.Maintenance/Status"},
+    Access.USER_LOCAL: {"dqlite.v1.Admin/Describe", "dqlite.v1.Admin/Overview"},
     Access.ROOT: {"etcdserverpb.KV/Compact", "etcdserverpb.Maintenance/MoveLeader"},
-    Access.ROOT_HERE: {
+    Access.ROOT_LOCAL: {
         *(f"etcdserverpb.Maintenance/{name}" for name in ("Hash", "HashKV", "Snapshot")),
         "etcdserverpb.Maintenance/Defragment",
         "dqlite.v1.Admin/Check",
         "dqlite.v1.Admin/Snapshot",
     },
-    Access.ROOT_UNJUDGED: {
+    Access.ROOT_GATE_ONLY: {
         *(f"etcdserverpb.Cluster/Member{name}" for name in ("Add", "Remove", "Update", "Promote")),
         "etcdserverpb.Maintenance/Downgrade",
         *(f"dqlite.v1.SQL/{name}" for name in ("CreateDatabase", "SetQuota", "DropDatabase")),
@@ -97,7 +97,7 @@ def every_route() -> dict[str, Route]:
         *sql.routes(some, some),
         *concurrency.routes({}),
     ]
-    return table([*served, *reflection.routes(route.path for route in served)])
+    return routes_by_path([*served, *reflection.routes(route.path for route in served)])
 
 
 def test_each_route_has_the_expected_access_level() -> None:
@@ -113,13 +113,13 @@ def test_every_etcd_method_has_a_route() -> None:
 
 def test_any_user_may_list_alarms_and_only_root_may_change_them() -> None:
     access: Any = every_route()[ALARM].access
-    assert access(rpc.AlarmRequest(action=rpc.AlarmRequest.GET)) is Access.USER
+    assert access(rpc.AlarmRequest(action=rpc.AlarmRequest.GET)) is Access.ANY_USER
     assert access(rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE)) is Access.ROOT
     assert access(rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE)) is Access.ROOT
 
 
 def test_a_route_requires_an_access_level() -> None:
-    incomplete: Any = route
+    incomplete: Any = make_route
     with pytest.raises(TypeError, match="access"):
         incomplete("/etcdserverpb.KV/Put", None)
 
@@ -151,14 +151,16 @@ class Lagging:
 
 @pytest.mark.parametrize("method", ["KV/Put", "Cluster/MemberList", "Cluster/MemberAdd"])
 def test_a_lagging_member_allows_anonymous_calls_once_auth_is_disabled(method: str) -> None:
-    async def handler(_request: Any, _call: Call) -> str:
+    async def handler(_request: Any, _call: CallContext) -> str:
         return "done"
 
     def asked(*, enabled: bool) -> Any:
         path = f"/etcdserverpb.{method}"
-        one = route(path, handler, every_route()[path].access)
-        gate: Any = Gate(Lagging(enabled=enabled))  # type: ignore[arg-type]
-        return asyncio.run(gate.guard([one])[0].handler(one.request_type(), Call({}, None)))
+        one = make_route(path, handler, every_route()[path].access)
+        gate: Any = AccessGate(Lagging(enabled=enabled))  # type: ignore[arg-type]
+        return asyncio.run(
+            gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None))
+        )
 
     assert asked(enabled=False) == "done"
     with pytest.raises(UserEmpty):
@@ -178,15 +180,17 @@ def test_a_lagging_member_allows_anonymous_calls_once_auth_is_disabled(method: s
 def test_gate_only_routes_are_denied_on_a_member_unaware_that_auth_is_enabled(
     method: str,
 ) -> None:
-    async def handler(_request: Any, _call: Call) -> str:
+    async def handler(_request: Any, _call: CallContext) -> str:
         return "done"
 
     def asked(*, enabled: bool) -> Any:
-        one = route(f"/{method}", handler, every_route()[f"/{method}"].access)
+        one = make_route(f"/{method}", handler, every_route()[f"/{method}"].access)
         member = Lagging(enabled=enabled)
         member.is_off, member.heard = True, AuthState()
-        gate: Any = Gate(member)  # type: ignore[arg-type]
-        return asyncio.run(gate.guard([one])[0].handler(one.request_type(), Call({}, None)))
+        gate: Any = AccessGate(member)  # type: ignore[arg-type]
+        return asyncio.run(
+            gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None))
+        )
 
     assert asked(enabled=False) == "done"
     with pytest.raises(UserEmpty):

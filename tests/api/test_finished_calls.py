@@ -7,12 +7,18 @@ from functools import partial
 
 import pytest
 
-from dqlite_py.api.calls import DEFRAGMENT, MOST_TOLD_A_SECOND, SNAPSHOT, USUAL, Calls
-from dqlite_py.api.routes import Access, Route, route
+from dqlite_py.api.calls import (
+    DEFAULT_OBSERVING,
+    DEFRAGMENT_PATH,
+    MAX_SLOW_CALL_LOGS_PER_S,
+    SNAPSHOT_PATH,
+    CallDispatcher,
+)
+from dqlite_py.api.routes import Access, Route, make_route
 from dqlite_py.api.status import Code
-from dqlite_py.config import ObservingConfig, load
+from dqlite_py.config import ObservabilityConfig, load
 from dqlite_py.errors import KeyNotFound
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.service import GrpcError
 from tests.kit.scraping import Scrape, read
 
 READ = "/etcdserverpb.KV/Range"
@@ -24,27 +30,27 @@ async def handler(*_: object) -> None:
 
 
 ROUTES = [
-    route(READ, handler, Access.JUDGED),
-    route(DEFRAGMENT, handler, Access.ROOT),
-    route(WATCH, handler, Access.ANYBODY),
-    route(SNAPSHOT, handler, Access.ROOT),
+    make_route(READ, handler, Access.SERVICE_AUTHORIZES),
+    make_route(DEFRAGMENT_PATH, handler, Access.ROOT),
+    make_route(WATCH, handler, Access.PUBLIC),
+    make_route(SNAPSHOT_PATH, handler, Access.ROOT),
 ]
 
 
-def counted(observing: ObservingConfig = USUAL) -> Calls:
+def counted(observing: ObservabilityConfig = DEFAULT_OBSERVING) -> CallDispatcher:
     def failed(path: str, error: BaseException) -> None:
         raise AssertionError(path) from error
 
-    return Calls(ROUTES, failed, observing)
+    return CallDispatcher(ROUTES, failed, observing)
 
 
-def call(calls: Calls, path: str, code: Code = Code.OK, taken_s: float = 0.0) -> None:
-    calls.begun[path] += 1
-    calls.handled(path, code, taken_s, "198.51.100.1")
+def call(calls: CallDispatcher, path: str, code: Code = Code.OK, taken_s: float = 0.0) -> None:
+    calls.calls_started[path] += 1
+    calls.on_call_finished(path, code, taken_s, "198.51.100.1")
 
 
-def shown(calls: Calls) -> Scrape:
-    return read("".join(calls.lines()))
+def shown(calls: CallDispatcher) -> Scrape:
+    return read("".join(calls.metric_lines()))
 
 
 def of(found: Scrape, name: str, route: Route, **more: str) -> float:
@@ -57,10 +63,10 @@ def test_metrics_count_the_calls_messages_and_statuses_of_every_method() -> None
     calls = counted()
     call(calls, READ)
     call(calls, READ, Code.CANCELLED)
-    call(calls, SNAPSHOT, Code.UNAVAILABLE)
-    calls.begun[WATCH] += 2
-    calls.received[WATCH] += 5
-    calls.sent[WATCH] += 9
+    call(calls, SNAPSHOT_PATH, Code.UNAVAILABLE)
+    calls.calls_started[WATCH] += 2
+    calls.messages_received[WATCH] += 5
+    calls.messages_sent[WATCH] += 9
     found = shown(calls)
     ranges, _, watch, snapshot = ROUTES
     assert of(found, "started_total", ranges) == 2
@@ -73,13 +79,13 @@ def test_metrics_count_the_calls_messages_and_statuses_of_every_method() -> None
     assert of(found, "msg_received_total", watch) == 5
     assert of(found, "msg_sent_total", watch) == 9
     assert of(found, "msg_received_total", snapshot) == 1
-    assert calls.ended([READ, "/no.such/Method"], [Code.OK, Code.UNAVAILABLE]) == 1
-    assert calls.ended([SNAPSHOT], [Code.UNAVAILABLE]) == 1
+    assert calls.finished_count([READ, "/no.such/Method"], [Code.OK, Code.UNAVAILABLE]) == 1
+    assert calls.finished_count([SNAPSHOT_PATH], [Code.UNAVAILABLE]) == 1
     assert "grpc_server_handling_seconds" not in found.types
 
 
 def test_extensive_metrics_add_latency_histograms() -> None:
-    calls = counted(ObservingConfig(metrics="extensive"))
+    calls = counted(ObservabilityConfig(metrics="extensive"))
     call(calls, READ, taken_s=0.02)
     found = shown(calls)
     assert of(found, "handling_seconds_count", ROUTES[0]) == 1
@@ -91,12 +97,12 @@ def test_extensive_metrics_add_latency_histograms() -> None:
 def test_slow_unary_calls_are_logged_and_streams_are_not(
     longest: str, told: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
-    calls = counted(load({"warning-unary-request-duration": longest}, {}, {}).observing)
+    calls = counted(load({"warning-unary-request-duration": longest}, {}, {}).observability)
     with caplog.at_level(logging.WARNING):
         for taken_s in (0.0, 0.3, 0.301, 9.0):
             call(calls, READ, taken_s=taken_s)
             call(calls, WATCH, taken_s=taken_s)
-            call(calls, SNAPSHOT, taken_s=taken_s)
+            call(calls, SNAPSHOT_PATH, taken_s=taken_s)
     assert [(vars(one)["path"], vars(one)["taken_s"]) for one in caplog.records] == [
         (READ, taken_s) for taken_s in told
     ]
@@ -109,31 +115,37 @@ def test_slow_call_logging_is_rate_limited_but_counting_is_not(
     with caplog.at_level(logging.WARNING):
         for now_s in (7.0, 7.9, 8.0):
             monkeypatch.setattr("dqlite_py.api.calls.monotonic", partial(float, now_s))
-            for _ in range(MOST_TOLD_A_SECOND - 1):
+            for _ in range(MAX_SLOW_CALL_LOGS_PER_S - 1):
                 call(calls, READ, taken_s=1.0)
-    assert len(caplog.records) == MOST_TOLD_A_SECOND + MOST_TOLD_A_SECOND - 1
-    assert calls.slow == 3 * (MOST_TOLD_A_SECOND - 1)
+    assert len(caplog.records) == MAX_SLOW_CALL_LOGS_PER_S + MAX_SLOW_CALL_LOGS_PER_S - 1
+    assert calls.slow_call_count == 3 * (MAX_SLOW_CALL_LOGS_PER_S - 1)
 
 
 @pytest.mark.parametrize("code", [Code.OK, Code.UNAVAILABLE, Code.CANCELLED])
 def test_defragment_is_counted_in_flight_and_timed_with_any_status(code: Code) -> None:
     calls = counted()
-    calls.begun[DEFRAGMENT] += 1
-    assert (calls.under_way(DEFRAGMENT), calls.long_s[DEFRAGMENT].count) == (1, 0)
-    calls.handled(DEFRAGMENT, code, 1.5, "")
-    assert (calls.under_way(DEFRAGMENT), calls.long_s[DEFRAGMENT].total) == (0, 1.5)
+    calls.calls_started[DEFRAGMENT_PATH] += 1
+    assert (
+        calls.in_flight_count(DEFRAGMENT_PATH),
+        calls.long_call_latency_s[DEFRAGMENT_PATH].count,
+    ) == (1, 0)
+    calls.on_call_finished(DEFRAGMENT_PATH, code, 1.5, "")
+    assert (
+        calls.in_flight_count(DEFRAGMENT_PATH),
+        calls.long_call_latency_s[DEFRAGMENT_PATH].total,
+    ) == (0, 1.5)
     call(calls, READ, taken_s=9.0)
-    assert calls.long_s[DEFRAGMENT].count == 1
+    assert calls.long_call_latency_s[DEFRAGMENT_PATH].count == 1
 
 
 def test_only_internal_errors_are_reported() -> None:
     failures: list[str] = []
-    calls = Calls(ROUTES, lambda path, error: failures.append(f"{path} {error}"))
-    said = Refused(Code.INTERNAL, "meant so")
-    assert calls.refusal(READ, said) is said
-    known = calls.refusal(READ, KeyNotFound())
+    calls = CallDispatcher(ROUTES, lambda path, error: failures.append(f"{path} {error}"))
+    said = GrpcError(Code.INTERNAL, "meant so")
+    assert calls.to_grpc_error(READ, said) is said
+    known = calls.to_grpc_error(READ, KeyNotFound())
     assert (known.code, known.text) == (Code.INVALID_ARGUMENT, "etcdserver: key not found")
     assert not failures
-    hidden = calls.refusal(READ, ValueError("secret"))
+    hidden = calls.to_grpc_error(READ, ValueError("secret"))
     assert (hidden.code, hidden.text) == (Code.INTERNAL, "internal error")
     assert failures == [f"{READ} secret"]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dqlite_py.api.gateway import METHODS
+from dqlite_py.api.gateway import METHOD_BY_URL_PATH
 from dqlite_py.api.status import Code
 from dqlite_py.api.web import ANY_ORIGIN, WebApp
 from dqlite_py.errors import Compacted, LeaseNotFound, NoLeader, NoSpace
@@ -116,7 +116,7 @@ def test_headers_become_metadata() -> None:
             "hasleader": "true",
             "grpcgateway-accept": "text/html",
         }
-        assert call.remaining_s is None
+        assert call.time_to_deadline_s is None
 
     with_site(scenario)
 
@@ -132,7 +132,7 @@ def test_a_timeout_is_the_calls_deadline(timeout: str, seconds: float) -> None:
         assert answer.status == 504
         expected = "context deadline exceeded"
         assert answer.json() == {"error": expected, "code": 4, "message": expected}
-        assert site.calls[0].remaining_s == pytest.approx(seconds)
+        assert site.calls[0].time_to_deadline_s == pytest.approx(seconds)
 
     assert with_site(scenario).handled == [("Range", Code.DEADLINE_EXCEEDED)]
 
@@ -195,5 +195,5 @@ def test_without_a_gateway_its_paths_do_not_exist() -> None:
 
 
 def test_the_path_table_covers_48_methods() -> None:
-    assert len(METHODS) == 51  # three of the 48 methods have two paths
-    assert len(set(METHODS.values())) == 48
+    assert len(METHOD_BY_URL_PATH) == 51  # three of the 48 methods have two paths
+    assert len(set(METHOD_BY_URL_PATH.values())) == 48

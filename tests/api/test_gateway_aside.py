@@ -37,7 +37,7 @@ def test_large_messages_are_converted_off_the_event_loop(
 
         return noted
 
-    monkeypatch.setattr(gateway, "ASIDE_BYTES", limit_bytes)
+    monkeypatch.setattr(gateway, "OFFLOAD_THRESHOLD_BYTES", limit_bytes)
     for work in (gateway.from_json, gateway.to_json):
         monkeypatch.setattr(gateway, work.__name__, noting(work))
     body = b'{"key":"%s","ID":1}' % base64.b64encode(bytes(KEY_BYTES))

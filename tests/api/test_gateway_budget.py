@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from dqlite_py.http.budget import Budget
-from dqlite_py.http.web import BodyUnusable, WebRequest
+from dqlite_py.http.budget import RequestMemoryBudget
+from dqlite_py.http.web import BodyReadError, WebRequest
 from tests.api.gateway_site import Site
 from tests.kit.fake_transport import settle
 from tests.kit.web_client import RecordedAnswer
@@ -20,7 +20,7 @@ BEGUN = b'{"ID":1,"unknown":"' + b"x" * 150
 class Stream:
     """A LeaseKeepAlive stream whose body the test sends chunk by chunk."""
 
-    def __init__(self, site: Site, budget: Budget) -> None:
+    def __init__(self, site: Site, budget: RequestMemoryBudget) -> None:
         self._pieces: asyncio.Queue[bytes] = asyncio.Queue()
         self.answer = RecordedAnswer()
         request = WebRequest("POST", "/v3/lease/keepalive", "", {}, self._chunks(), budget=budget)
@@ -38,16 +38,16 @@ class Stream:
 
 def test_the_oldest_incomplete_object_is_evicted() -> None:
     async def scene() -> None:
-        site, budget = Site(), Budget(SIZE_BYTES)
+        site, budget = Site(), RequestMemoryBudget(SIZE_BYTES)
         idle, busy = Stream(site, budget), Stream(site, budget)
         await idle.say(BEGUN)
-        assert budget.left_bytes == SIZE_BYTES - len(BEGUN)
+        assert budget.available_bytes == SIZE_BYTES - len(BEGUN)
         await busy.say(BEGUN, b'"}', b"")
         await busy.task
         assert busy.answer.status == 200
-        assert budget.left_bytes == SIZE_BYTES
+        assert budget.available_bytes == SIZE_BYTES
         await idle.say(b'"}')
-        with pytest.raises(BodyUnusable):
+        with pytest.raises(BodyReadError):
             await idle.task
 
     asyncio.run(scene())
@@ -55,11 +55,11 @@ def test_the_oldest_incomplete_object_is_evicted() -> None:
 
 def test_complete_objects_release_their_budget() -> None:
     async def scene() -> None:
-        budget = Budget(SIZE_BYTES)
+        budget = RequestMemoryBudget(SIZE_BYTES)
         stream = Stream(Site(), budget)
         for _ in range(20):
             await stream.say(b'{"ID":1}{"ID":2', b"}")
-        assert budget.left_bytes == SIZE_BYTES
+        assert budget.available_bytes == SIZE_BYTES
         await stream.say(b"")
         await stream.task
         assert len(stream.answer.body.splitlines()) == 40

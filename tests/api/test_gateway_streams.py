@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dqlite_py.api.status import Code
-from dqlite_py.http.web import BodyUnusable
+from dqlite_py.http.web import BodyReadError
 from tests.api.gateway_site import Site, with_site
 from tests.kit.fake_transport import settle
 from tests.kit.web_client import RecordedAnswer, pieces, request
@@ -130,11 +130,11 @@ def test_a_malformed_later_request_ends_the_stream_with_an_error(rest: bytes) ->
 def test_a_broken_body_propagates_to_the_http_server() -> None:
     async def broken() -> AsyncIterator[bytes]:
         yield b'{"ID":5}'
-        raise BodyUnusable(400, "bad chunk")
+        raise BodyReadError(400, "bad chunk")
 
     async def scenario(site: Site) -> None:
         for path in ("/v3/lease/keepalive", "/v3/kv/range"):
-            with pytest.raises(BodyUnusable):
+            with pytest.raises(BodyReadError):
                 await site.post(path, broken())
 
     assert with_site(scenario).failures == []

@@ -11,16 +11,23 @@ import grpc.aio
 import pytest
 
 from dqlite_py.api import cluster, health, kv, lease, maintenance
-from dqlite_py.api.calls import Calls
+from dqlite_py.api.calls import CallDispatcher
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, Call, Route, Send, route, table
-from dqlite_py.api.serving import ClientServer
-from dqlite_py.api.status import STATUS, Code
+from dqlite_py.api.routes import (
+    Access,
+    CallContext,
+    Route,
+    SendResponse,
+    make_route,
+    routes_by_path,
+)
+from dqlite_py.api.serving import ClientPortServer
+from dqlite_py.api.status import STATUS_BY_ERROR, Code
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import DqliteError, LeaseNotFound, StartRefused, StatementFailed
-from dqlite_py.http.grpc.messages import InPieces
+from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.kv.encoded import EncodedRange
+from dqlite_py.kv.encoded import EncodedRangeResponse
 from dqlite_py.pb import health_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.sqlite.supervisor import OutOfMemory
@@ -57,11 +64,11 @@ class Services:
 
     async def interval(
         self, _request: rpc.RangeRequest, _caller: object = None, *, flowing: bool
-    ) -> EncodedRange:
+    ) -> EncodedRangeResponse:
         assert flowing
         response = rpc.RangeResponse(header=self._header(), count=len(LARGE))
         kvs = [rpc.RangeResponse(kvs=[pair]).SerializeToString() for pair in LARGE]
-        return EncodedRange(response, InPieces(kvs))
+        return EncodedRangeResponse(response, ChunkedMessage(kvs))
 
     async def put(self, request: rpc.PutRequest, _caller: object = None) -> rpc.PutResponse:
         return rpc.PutResponse(header=self._header())
@@ -85,7 +92,7 @@ class Services:
     async def alarm(self, request: rpc.AlarmRequest, _caller: object = None) -> rpc.AlarmResponse:
         return rpc.AlarmResponse(header=self._header())
 
-    async def hash(self) -> rpc.HashResponse:
+    async def hash_database(self) -> rpc.HashResponse:
         return rpc.HashResponse(header=self._header(), hash=2)
 
     async def defragment(self) -> None:
@@ -109,7 +116,7 @@ class Services:
     ) -> rpc.LeaseKeepAliveResponse:
         return rpc.LeaseKeepAliveResponse(header=self._header(), ID=request.ID, TTL=9)
 
-    def renewal(self, _lease: int) -> None:
+    def start_renewal(self, _lease: int) -> None:
         return None
 
     async def time_to_live(
@@ -130,12 +137,12 @@ class Served:
         self.services = Services()
         self.replica = FakeReplica()
         self.failures: list[tuple[str, str]] = []
-        self.calls: Calls
+        self.calls: CallDispatcher
         self.cancelled = asyncio.Event()
         self.channel: grpc.aio.Channel
 
     async def stuck(
-        self, requests: AsyncIterator[rpc.WatchRequest], send: Send, call: Call
+        self, requests: AsyncIterator[rpc.WatchRequest], send: SendResponse, call: CallContext
     ) -> None:
         try:
             async for _ in requests:
@@ -159,7 +166,7 @@ class Served:
                 quota_bytes=2**31,
             ),
             *health.routes(),
-            route("/etcdserverpb.Watch/Watch", self.stuck, Access.ANYBODY),
+            make_route("/etcdserverpb.Watch/Watch", self.stuck, Access.PUBLIC),
         ]
 
     async def call(self, path: str, request: Any, response: Any, **kwargs: Any) -> Any:
@@ -184,12 +191,12 @@ def served(scenario: Callable[[Served], Awaitable[None]]) -> None:
 
     async def main() -> None:
         world = Served()
-        routes = table(gate_of(world.replica, 0.005).guard(world.routes()))
-        calls = Calls(
+        routes = routes_by_path(gate_of(world.replica, 0.005).guard_routes(world.routes()))
+        calls = CallDispatcher(
             routes.values(), lambda path, error: world.failures.append((path, repr(error)))
         )
         world.calls = calls
-        server = ClientServer(
+        server = ClientPortServer(
             routes, no_pages, calls, lambda reason: None, max_request_bytes=1_572_864
         )
         [port] = await server.start([ANY_PORT], None, SETTING)
@@ -218,8 +225,8 @@ def test_response_headers_carry_the_ids_and_term_of_the_member() -> None:
         assert response.header == rpc.ResponseHeader(
             cluster_id=22, member_id=11, revision=5, raft_term=3
         )
-        assert world.calls.ended(["/etcdserverpb.KV/Range"], list(Code)) == 1
-        assert world.calls.ended(["/etcdserverpb.KV/Range"], [Code.OK]) == 1
+        assert world.calls.finished_count(["/etcdserverpb.KV/Range"], list(Code)) == 1
+        assert world.calls.finished_count(["/etcdserverpb.KV/Range"], [Code.OK]) == 1
 
     served(scenario)
 
@@ -237,7 +244,7 @@ def test_a_large_response_arrives_intact() -> None:
 
 def test_every_error_of_the_table_arrives_with_its_code_and_text() -> None:
     async def scenario(world: Served) -> None:
-        for cls, (code, text) in STATUS.items():
+        for cls, (code, text) in STATUS_BY_ERROR.items():
             world.services.outcome = cls(**dict.fromkeys(cls.FIELDS, "secret"))
             assert await refused(world.call(*PUT)) == (code.name, text)
         assert world.failures == []
@@ -293,8 +300,8 @@ def test_an_open_stream_with_hasleader_ends_after_three_leaderless_timeouts() ->
         assert (await stream.read()).created
         world.replica.leader_id = 0
         assert await refused(stream.read()) == ("UNAVAILABLE", "etcdserver: no leader")
-        assert world.calls.ended([path], list(Code)) == 1
-        assert world.calls.ended([path], [Code.UNAVAILABLE]) == 1
+        assert world.calls.finished_count([path], list(Code)) == 1
+        assert world.calls.finished_count([path], [Code.UNAVAILABLE]) == 1
 
     served(scenario)
 
@@ -398,9 +405,9 @@ def test_health_is_serving() -> None:
 
 def test_a_second_server_on_the_same_port_is_refused_in_one_line() -> None:
     async def main() -> None:
-        calls = Calls([], lambda *_: None)
+        calls = CallDispatcher([], lambda *_: None)
         first, second = (
-            ClientServer({}, no_pages, calls, lambda reason: None, max_request_bytes=1)
+            ClientPortServer({}, no_pages, calls, lambda reason: None, max_request_bytes=1)
             for _ in range(2)
         )
         [port] = await first.start([ANY_PORT], None, SETTING)
@@ -414,7 +421,9 @@ def test_a_second_server_on_the_same_port_is_refused_in_one_line() -> None:
 
 
 def test_the_status_table_covers_every_request_error() -> None:
-    covered = {cls for cls in DqliteError.registry.values() if set(cls.__mro__) & set(STATUS)}
+    covered = {
+        cls for cls in DqliteError.registry.values() if set(cls.__mro__) & set(STATUS_BY_ERROR)
+    }
     requests = [DqliteError.registry[name] for name in ("RequestRefused", "OutcomeUnknown")]
     missing = {
         cls

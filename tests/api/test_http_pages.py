@@ -10,18 +10,18 @@ from unittest.mock import Mock
 
 import pytest
 
-from dqlite_py.api.calls import Calls
-from dqlite_py.api.pages import Pages
-from dqlite_py.api.routes import Access, route
+from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.pages import HealthPages
+from dqlite_py.api.routes import Access, make_route
 from dqlite_py.api.serving import HttpServer
 from dqlite_py.api.web import WebApp
 from dqlite_py.errors import LeaderChanged, ReadInterrupted, StartRefused
 from dqlite_py.http.grpc.service import Code
-from dqlite_py.http.web import BodyUnusable
+from dqlite_py.http.web import BodyReadError
 from dqlite_py.metrics.durations import Histogram
-from dqlite_py.metrics.registry import CONTENT_TYPE, Metrics
+from dqlite_py.metrics.registry import CONTENT_TYPE, MetricsRegistry
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.server.ports import SqlPages
+from dqlite_py.server.ports import LazySqlHttpHandler
 from tests.kit.fake_replica import FakeReplica
 from tests.kit.web_client import RecordedAnswer, request
 
@@ -42,12 +42,12 @@ class Site:
         self.tasks = tasks
         self.replica = FakeReplica()
         self.store = Store()
-        self.metrics = Metrics()
+        self.metrics = MetricsRegistry()
         self.failures: list[tuple[str, str]] = []
         self.port = 0
-        pages = Pages(
-            self.replica, self.store, self.metrics.exposition, metrics_type=CONTENT_TYPE
-        ).table()
+        pages = HealthPages(
+            self.replica, self.store, self.metrics.render_exposition, metrics_type=CONTENT_TYPE
+        ).pages_by_path()
         self.server = HttpServer(
             WebApp({**pages, "/broken": self._broken}),
             lambda path, error: self.failures.append((path, repr(error))),
@@ -194,16 +194,16 @@ def test_the_metrics_page_shows_bound_series_and_call_counts() -> None:
     async def scenario(site: Site) -> None:
         fsyncs = Histogram()
         fsyncs.observe(0.003)
-        site.metrics.show(etcd_server_has_leader=lambda: True)
-        site.metrics.show(etcd_server_proposals_committed_total=lambda: 7)
-        site.metrics.show(etcd_server_leader_changes_seen_total=lambda: 2)
-        site.metrics.show(etcd_mvcc_db_total_size_in_bytes=unknown)
-        site.metrics.show(etcd_disk_wal_fsync_duration_seconds=lambda: fsyncs)
-        read = route("/etcdserverpb.KV/Range", Mock(), Access.JUDGED)
-        calls = Calls([read], Mock())
-        site.metrics.calls = calls.lines
+        site.metrics.register(etcd_server_has_leader=lambda: True)
+        site.metrics.register(etcd_server_proposals_committed_total=lambda: 7)
+        site.metrics.register(etcd_server_leader_changes_seen_total=lambda: 2)
+        site.metrics.register(etcd_mvcc_db_total_size_in_bytes=unknown)
+        site.metrics.register(etcd_disk_wal_fsync_duration_seconds=lambda: fsyncs)
+        read = make_route("/etcdserverpb.KV/Range", Mock(), Access.SERVICE_AUTHORIZES)
+        calls = CallDispatcher([read], Mock())
+        site.metrics.rpc_metric_lines = calls.metric_lines
         for _ in range(3):
-            calls.handled(read.path, Code.NOT_FOUND, 0.0, "")
+            calls.on_call_finished(read.path, Code.NOT_FOUND, 0.0, "")
         _, headers, body = await site.get("/metrics")
         assert headers["content-type"].startswith("text/plain")
         lines = body.decode().splitlines()
@@ -266,8 +266,8 @@ def test_sql_over_http_returns_503_if_its_modules_were_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "dqlite_py.api.rqlite", None)  # makes the import fail
-    pages = SqlPages({}, Mock(), Mock(), 1000)
-    with pytest.raises(BodyUnusable) as refused:
+    pages = LazySqlHttpHandler({}, Mock(), Mock(), 1000)
+    with pytest.raises(BodyReadError) as refused:
         asyncio.run(pages(request("/db/execute"), RecordedAnswer()))
     assert refused.value.status == 503
     assert "dqlite_py.api.rqlite" in refused.value.reason

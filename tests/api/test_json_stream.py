@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from dqlite_py.api.json_messages import ObjectSplitter
+from dqlite_py.api.json_messages import JsonObjectSplitter
 from dqlite_py.errors import MalformedJson
 
 
 def split(*data: bytes, most_bytes: int = 1000) -> list[str]:
-    splitter = ObjectSplitter(most_bytes)
+    splitter = JsonObjectSplitter(most_bytes)
     result = [text for piece in data for text in splitter.feed(piece)]
     splitter.finish()
     return result
@@ -40,7 +40,7 @@ def test_objects_are_split_from_one_chunk_and_from_single_bytes(
 
 
 def test_an_object_is_yielded_as_soon_as_it_is_complete() -> None:
-    splitter = ObjectSplitter(1000)
+    splitter = JsonObjectSplitter(1000)
     assert list(splitter.feed(b'{"a":1')) == []
     assert list(splitter.feed(b"}{")) == ['{"a":1}']
     assert list(splitter.feed(b"}")) == ["{}"]

@@ -25,7 +25,7 @@ def test_the_first_sql_requests_over_http_do_not_import_on_the_event_loop(
         return Mock(return_value=handler)
 
     async def main() -> None:
-        pages = ports.SqlPages({}, Mock(), Mock(), 1000)
+        pages = ports.LazySqlHttpHandler({}, Mock(), Mock(), 1000)
         await asyncio.gather(*(pages(number, Mock()) for number in range(3)))
 
     monkeypatch.setattr(ports, "_import_sql_http", record_import)

@@ -6,17 +6,19 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from dqlite_py.api.routes import Access, Call, route
+from dqlite_py.api.routes import Access, CallContext, make_route
 from dqlite_py.errors import NoLeader
 from tests.api.no_users import gate_of
 from tests.kit.fake_replica import FakeReplica
 from tests.kit.loop import run_virtual
 
 TIMEOUT_S = 1.0
-ASKING = Call({"hasleader": "true"})
+ASKING = CallContext({"hasleader": "true"})
 
 
-def streams(scenario: Callable[[FakeReplica, Callable[[Call], Any]], Awaitable[None]]) -> None:
+def streams(
+    scenario: Callable[[FakeReplica, Callable[[CallContext], Any]], Awaitable[None]],
+) -> None:
     """Run a scenario, giving it a function that starts an endless stream for a call."""
 
     async def endless(*_: Any) -> None:
@@ -24,8 +26,8 @@ def streams(scenario: Callable[[FakeReplica, Callable[[Call], Any]], Awaitable[N
 
     async def main() -> None:
         replica = FakeReplica()
-        watch = route("/etcdserverpb.Watch/Watch", endless, Access.ANYBODY)
-        [guarded] = gate_of(replica, TIMEOUT_S).guard([watch])
+        watch = make_route("/etcdserverpb.Watch/Watch", endless, Access.PUBLIC)
+        [guarded] = gate_of(replica, TIMEOUT_S).guard_routes([watch])
         loop = asyncio.get_running_loop()
         await scenario(
             replica, lambda call: loop.create_task(guarded.handler(iter(()), endless, call))
@@ -35,9 +37,9 @@ def streams(scenario: Callable[[FakeReplica, Callable[[Call], Any]], Awaitable[N
 
 
 def test_only_hasleader_streams_end_after_three_leaderless_timeouts() -> None:
-    async def scenario(replica: FakeReplica, stream: Callable[[Call], Any]) -> None:
+    async def scenario(replica: FakeReplica, stream: Callable[[CallContext], Any]) -> None:
         asking = [stream(ASKING) for _ in range(100)]
-        other = stream(Call())
+        other = stream(CallContext())
         await asyncio.sleep(10 * TIMEOUT_S)
         replica.leader_id = 0
         await asyncio.sleep(1.9 * TIMEOUT_S)
@@ -51,7 +53,7 @@ def test_only_hasleader_streams_end_after_three_leaderless_timeouts() -> None:
 
 
 def test_a_returning_leader_resets_the_count() -> None:
-    async def scenario(replica: FakeReplica, stream: Callable[[Call], Any]) -> None:
+    async def scenario(replica: FakeReplica, stream: Callable[[CallContext], Any]) -> None:
         asking = stream(ASKING)
         await asyncio.sleep(0)
         for _ in range(10):
@@ -66,7 +68,7 @@ def test_a_returning_leader_resets_the_count() -> None:
 
 
 def test_cancelled_streams_stay_cancelled_and_the_last_one_stops_the_timer() -> None:
-    async def scenario(replica: FakeReplica, stream: Callable[[Call], Any]) -> None:
+    async def scenario(replica: FakeReplica, stream: Callable[[CallContext], Any]) -> None:
         asking = [stream(ASKING) for _ in range(3)]
         await asyncio.sleep(TIMEOUT_S / 2)
         for one in asking:

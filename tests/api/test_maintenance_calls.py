@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.api import maintenance
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Call
+from dqlite_py.api.routes import CallContext
 from dqlite_py.errors import NotRead, RequestTimeout
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import DatabaseCopy
@@ -174,7 +174,7 @@ def test_a_stalled_snapshot_is_aborted_and_releases_the_copy() -> None:
             await asyncio.sleep(59.0 if len(taken) < 5 else 61.0)
 
         with pytest.raises(NotRead):
-            await snapshot.handler(rpc.SnapshotRequest(), slow, Call())
+            await snapshot.handler(rpc.SnapshotRequest(), slow, CallContext())
         assert len(taken) == 5
         assert copies.open == 0
 

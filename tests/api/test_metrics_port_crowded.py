@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 import uvloop
 
-from dqlite_py.api.serving import MOST_CONNECTIONS, HttpServer
-from dqlite_py.api.web import Answer, Query, WebApp
+from dqlite_py.api.serving import MAX_HTTP_CONNECTIONS, HttpServer
+from dqlite_py.api.web import PageResponse, QueryParams, WebApp
 from tests.http.test_client_port_stop import failed
 
 REQUEST = b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n"
 
 
-async def healthy(_query: Query) -> Answer:
-    return Answer(b"well")
+async def healthy(_query: QueryParams) -> PageResponse:
+    return PageResponse(b"well")
 
 
 async def asked(port: int, text: bytes) -> tuple[bytes, asyncio.StreamWriter]:
@@ -35,7 +35,7 @@ def test_a_probe_evicts_an_idle_connection(
         server = HttpServer(WebApp({"/health": healthy}), failed)
         async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
             (port,) = await server.start(["127.0.0.1:0"], tasks)
-            held = [(await asked(port, text))[1] for _ in range(MOST_CONNECTIONS)]
+            held = [(await asked(port, text))[1] for _ in range(MAX_HTTP_CONNECTIONS)]
             await asyncio.sleep(0.1)
             answer, probe = await asked(port, REQUEST)
             assert answer.endswith(b"well")

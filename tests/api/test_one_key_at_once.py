@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.api.gate import Gate
+from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.kv import routes
-from dqlite_py.http.grpc.service import Call
+from dqlite_py.http.grpc.service import CallContext
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_auth import SingleAuth
 from tests.kit.single_etcd import SingleEtcd
@@ -25,11 +25,11 @@ def test_the_single_key_fast_path_matches_the_general_path() -> None:
 
     async def main() -> None:
         def at_once(**fields: Any) -> Any:
-            assert read.at_once is not None
+            assert read.fast_path is not None
             request = rpc.RangeRequest(serializable=True, **fields)
-            return read.at_once(request.SerializeToString(), Call())
+            return read.fast_path(request.SerializeToString(), CallContext())
 
-        wanted = await read.handler(rpc.RangeRequest(key=b"a", serializable=True), Call())
+        wanted = await read.handler(rpc.RangeRequest(key=b"a", serializable=True), CallContext())
         assert wanted.kvs[0].value == b"1"
         assert at_once(key=b"a") == wanted.SerializeToString()
         assert at_once(key=b"a", range_end=b"b") is None
@@ -47,14 +47,14 @@ def test_the_single_key_fast_path_matches_the_general_path() -> None:
 
 def test_a_call_that_the_fast_path_declines_is_counted_once() -> None:
     etcd = SingleEtcd()
-    gate = Gate(SingleAuth().auth)
-    (read,) = gate.guard(routes(etcd.kv, HeaderFiller(etcd.replica))[:1])
+    gate = AccessGate(SingleAuth().auth)
+    (read,) = gate.guard_routes(routes(etcd.kv, HeaderFiller(etcd.replica))[:1])
     listed = rpc.RangeRequest(key=b"a", range_end=b"b", serializable=True)
 
     async def main() -> None:
-        assert read.at_once is not None
-        assert read.at_once(listed.SerializeToString(), Call()) is None
-        await read.handler(listed, Call())
+        assert read.fast_path is not None
+        assert read.fast_path(listed.SerializeToString(), CallContext()) is None
+        await read.handler(listed, CallContext())
 
     asyncio.run(main())
-    assert gate.unary_versions.total() == 1
+    assert gate.unary_calls_by_api_version.total() == 1

@@ -9,16 +9,18 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from dqlite_py.api import reflection
-from dqlite_py.api.routes import Call, table
+from dqlite_py.api.routes import CallContext, routes_by_path
 from dqlite_py.pb import lock_pb2, rpc_pb2
 
 PATHS = ("/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/v3lockpb.Lock/Lock")
-VERSIONS = sorted(reflection.VERSIONS)
+VERSIONS = sorted(reflection.PROTO_BY_VERSION)
 
 
 def ask(version: str, *fields: dict[str, Any]) -> list[Any]:
     """Send requests on one reflection stream, and return the responses."""
-    route = table(reflection.routes(PATHS))[reflection.METHOD.format(version)]
+    route = routes_by_path(reflection.routes(PATHS))[
+        reflection.METHOD_PATH_TEMPLATE.format(version)
+    ]
     answers: list[Any] = []
 
     async def requests() -> Any:
@@ -28,7 +30,7 @@ def ask(version: str, *fields: dict[str, Any]) -> list[Any]:
     async def send(answer: Any) -> None:
         answers.append(answer)
 
-    asyncio.run(route.handler(requests(), send, Call()))
+    asyncio.run(route.handler(requests(), send, CallContext()))
     assert [answer.original_request for answer in answers] == [
         route.request_type(**one) for one in fields
     ]

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.api import lease
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Call
+from dqlite_py.api.routes import CallContext
 from dqlite_py.auth.state import Caller
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.fake_replica import FakeReplica
@@ -79,7 +79,7 @@ async def renewed(ids: list[int], told: list[int], leader: Leader | Unguarded) -
 
     routes = lease.routes(leader, HeaderFiller(FakeReplica()))  # type: ignore[arg-type]
     stream = next(route for route in routes if route.path.endswith("/LeaseKeepAlive"))
-    await stream.handler(requests(), send, Call())
+    await stream.handler(requests(), send, CallContext())
 
 
 def test_renewals_run_concurrently_and_respond_in_order() -> None:

@@ -10,9 +10,15 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals, tables
-from dqlite_py.auth.book import AuthBook
-from dqlite_py.kv.commands import Command, Kind, decode_command, decode_note, encode_command
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.auth.book import AuthCache
+from dqlite_py.kv.commands import (
+    KvCommand,
+    KvCommandKind,
+    decode_command,
+    decode_kv_metadata,
+    encode_command,
+)
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_auth import SingleAuth
 from tests.kit.users import add_user, grant_role
@@ -23,10 +29,10 @@ class Member:
 
     def __init__(self, path: Path) -> None:
         self.session = apsw.Connection(str(path))
-        self.machine = EtcdMachine()
+        self.machine = EtcdStateMachine()
 
     @property
-    def book(self) -> AuthBook:
+    def book(self) -> AuthCache:
         return self.machine.auth
 
     def lead(self) -> None:
@@ -35,21 +41,21 @@ class Member:
 
     def add(self, name: str) -> bytes:
         """Add a user in a batch of one command, and return the batch's entry metadata."""
-        command = Command(Kind.USER_ADD, add_user(name))
+        command = KvCommand(KvCommandKind.USER_ADD, add_user(name))
         with self.session:
             self.machine.execute(self.session, command)
-        return self.machine.note()
+        return self.machine.entry_metadata()
 
     def apply(self, note: bytes) -> None:
         self.machine.before_apply(note)
-        self.machine.applied(1, note)
+        self.machine.on_applied(1, note)
 
     def load(self) -> None:
         """Reload the stale state once, as the auth service does in the background."""
 
         async def load() -> None:
-            serial = await self.book.wanted()
-            self.book.loaded(serial, tables.load(self.session))
+            serial = await self.book.wait_until_stale()
+            self.book.finish_reload(serial, tables.load_state(self.session))
 
         asyncio.run(load())
 
@@ -63,7 +69,7 @@ def member(tmp_path: Path) -> Member:
 
 def users(member: Member) -> list[str]:
     async def known() -> list[str]:
-        return list((await member.book.known()).users)
+        return list((await member.book.committed_state()).users)
 
     return asyncio.run(known())
 
@@ -81,14 +87,14 @@ def test_a_rolled_back_change_is_not_mistaken_for_another_leaders(member: Member
     with member.session:
         member.session.execute("DELETE FROM auth_users")
         member.session.execute("DELETE FROM auth")
-    other = EtcdMachine()
+    other = EtcdStateMachine()
     with member.session:
         other.open(member.session)
-        other.execute(member.session, Command(Kind.USER_ADD, add_user("bob")))
-    note = other.note()
-    assert decode_note(note).auth != decode_note(lost).auth
+        other.execute(member.session, KvCommand(KvCommandKind.USER_ADD, add_user("bob")))
+    note = other.entry_metadata()
+    assert decode_kv_metadata(note).auth_version != decode_kv_metadata(lost).auth_version
     member.apply(note)
-    assert not member.book.is_off  # the state is stale
+    assert not member.book.is_auth_disabled  # the state is stale
     member.load()
     assert users(member) == ["bob"]
 
@@ -105,19 +111,19 @@ def test_equal_changes_make_equal_versions_everywhere(tmp_path: Path) -> None:
 
 def test_a_refused_request_leaves_no_auth_version_in_the_metadata(member: Member) -> None:
     member.add("alice")
-    mark = member.machine.mark()
+    mark = member.machine.save_counters()
     with pytest.raises(refusals.UserAlreadyExists):
-        member.machine.execute(member.session, Command(Kind.USER_ADD, add_user("alice")))
-    member.machine.restore(mark)
-    assert decode_note(member.machine.note()).auth is None
+        member.machine.execute(member.session, KvCommand(KvCommandKind.USER_ADD, add_user("alice")))
+    member.machine.restore_counters(mark)
+    assert decode_kv_metadata(member.machine.entry_metadata()).auth_version is None
 
 
 def test_rolling_back_a_savepoint_undoes_its_user_changes(member: Member) -> None:
-    mark = member.machine.mark()
-    member.machine.execute(member.session, Command(Kind.USER_ADD, add_user("alice")))
-    member.machine.restore(mark)
-    assert list(member.book.writing.users) == []
-    assert decode_note(member.machine.note()).auth is None
+    mark = member.machine.save_counters()
+    member.machine.execute(member.session, KvCommand(KvCommandKind.USER_ADD, add_user("alice")))
+    member.machine.restore_counters(mark)
+    assert list(member.book.writer_state.users) == []
+    assert decode_kv_metadata(member.machine.entry_metadata()).auth_version is None
 
 
 def test_a_reader_of_a_stale_state_waits_for_the_reload(tmp_path: Path) -> None:
@@ -125,14 +131,14 @@ def test_a_reader_of_a_stale_state_waits_for_the_reload(tmp_path: Path) -> None:
     leader.lead()
     note = leader.add("alice")
     follower.apply(note)
-    assert not follower.book.is_off
+    assert not follower.book.is_auth_disabled
 
     async def wait() -> list[str]:
-        waiting = asyncio.ensure_future(follower.book.known())
+        waiting = asyncio.ensure_future(follower.book.committed_state())
         await asyncio.sleep(0)
         assert not waiting.done()
-        serial = await follower.book.wanted()
-        follower.book.loaded(serial, tables.load(follower.session))
+        serial = await follower.book.wait_until_stale()
+        follower.book.finish_reload(serial, tables.load_state(follower.session))
         return list((await waiting).users)
 
     assert asyncio.run(wait()) == ["alice"]
@@ -144,13 +150,13 @@ def test_a_reload_that_precedes_the_latest_change_is_discarded(tmp_path: Path) -
     follower.apply(leader.add("alice"))
 
     async def race() -> None:
-        serial = await follower.book.wanted()
-        read = tables.load(follower.session)
+        serial = await follower.book.wait_until_stale()
+        read = tables.load_state(follower.session)
         follower.apply(leader.add("bob"))
-        follower.book.loaded(serial, read)
+        follower.book.finish_reload(serial, read)
 
     asyncio.run(race())
-    assert not follower.book.is_off
+    assert not follower.book.is_auth_disabled
     follower.load()
     assert users(follower) == ["alice", "bob"]
 
@@ -166,11 +172,11 @@ def test_listeners_are_notified_at_apply_and_waiters_after_the_reload(tmp_path: 
     assert told
 
     async def wait() -> None:
-        known = asyncio.ensure_future(follower.book.changed())
+        known = asyncio.ensure_future(follower.book.wait_for_change())
         await asyncio.sleep(0)
         assert not known.done()  # otherwise watchers would be authorized by the old state
-        serial = await follower.book.wanted()
-        follower.book.loaded(serial, tables.load(follower.session))
+        serial = await follower.book.wait_until_stale()
+        follower.book.finish_reload(serial, tables.load_state(follower.session))
         await known
 
     asyncio.run(wait())
@@ -179,29 +185,29 @@ def test_listeners_are_notified_at_apply_and_waiters_after_the_reload(tmp_path: 
 def test_users_are_known_after_a_restart(member: Member, tmp_path: Path) -> None:
     member.apply(member.add("alice"))
     again = Member(tmp_path / "one")
-    again.machine.reloaded(again.session)
+    again.machine.reload_state(again.session)
     assert users(again) == ["alice"]
     assert again.book.state == member.book.state
 
 
 def test_a_database_without_auth_tables_has_no_users(tmp_path: Path) -> None:
     session = apsw.Connection(str(tmp_path / "old"))
-    book = AuthBook()
-    book.reloaded(session)
-    assert book.is_off
-    assert tables.tokens(session) == []
+    book = AuthCache()
+    book.reload(session)
+    assert book.is_auth_disabled
+    assert tables.token_hashes(session) == []
     assert tables.token_user(session, b"x") is None
 
 
 def test_a_request_times_out_if_the_reload_takes_too_long(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dqlite_py.auth.book.WAIT_S", 0.01)
-    member.book.applied(b"unknown!")
+    monkeypatch.setattr("dqlite_py.auth.book.RELOAD_TIMEOUT_S", 0.01)
+    member.book.on_applied(b"unknown!")
 
     async def wait() -> None:
         with pytest.raises(errors.RequestTimeout):
-            await member.book.known()
+            await member.book.committed_state()
 
     asyncio.run(wait())
 
@@ -211,11 +217,11 @@ def test_a_command_carries_its_caller_to_the_leader() -> None:
     etcd.populate()
     put = rpc.PutRequest(key=b"a", value=b"v")
     for caller in (None, etcd.alice, etcd.who("ä" * 300)):
-        command = Command(Kind.PUT, put, caller=caller)
+        command = KvCommand(KvCommandKind.PUT, put, caller=caller)
         assert decode_command(encode_command(command)) == command
-    change = Command(Kind.USER_GRANT_ROLE, grant_role("a", "b"), caller=etcd.root)
+    change = KvCommand(KvCommandKind.USER_GRANT_ROLE, grant_role("a", "b"), caller=etcd.root)
     assert decode_command(encode_command(change)) == change
-    whole = encode_command(Command(Kind.PUT, put, caller=etcd.alice))
+    whole = encode_command(KvCommand(KvCommandKind.PUT, put, caller=etcd.alice))
     for cut in (1, 5, 12, 14):
         with pytest.raises(errors.NotCapable):
             decode_command(whole[:cut])

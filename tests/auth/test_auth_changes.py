@@ -44,17 +44,17 @@ def test_the_cached_state_equals_the_tables(etcd: SingleAuth) -> None:
         (b"x", b"y"),
     ]
     etcd.change(rpc.AuthUserRevokeRoleRequest(name="alice", role="as"), etcd.root)
-    assert tables.load(etcd.replica.session) == etcd.book.state
+    assert tables.load_state(etcd.replica.session) == etcd.book.state
 
 
 def test_deleting_a_role_revokes_it_from_its_users(etcd: SingleAuth) -> None:
     etcd.populate()
     etcd.change(rpc.AuthRoleDeleteRequest(role="as"), etcd.root)
     assert etcd.book.state.users["alice"].roles == ()
-    assert tables.load(etcd.replica.session) == etcd.book.state
+    assert tables.load_state(etcd.replica.session) == etcd.book.state
     # The old role's users do not get a new role of the same name.
     etcd.change(rpc.AuthRoleAddRequest(name="as"), etcd.root)
-    assert tables.load(etcd.replica.session).users["alice"].roles == ()
+    assert tables.load_state(etcd.replica.session).users["alice"].roles == ()
 
 
 def test_granting_a_role_twice_changes_nothing(etcd: SingleAuth) -> None:
@@ -108,7 +108,7 @@ def test_an_invalid_change_has_no_effect(
     with pytest.raises(refusal):
         etcd.change(request_, etcd.root)
     assert etcd.book.state is before
-    assert tables.load(etcd.replica.session) == before
+    assert tables.load_state(etcd.replica.session) == before
 
 
 @pytest.mark.parametrize(("request_", "refusal"), REFUSED)

@@ -10,9 +10,9 @@ import pytest
 from dqlite_py.auth import refusals
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv import leases, ranges
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.encoded import EncodedRange, LongRange
-from dqlite_py.lease.service import LeaseTables
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.encoded import EncodedRangeResponse, LazyRangeResponse
+from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_auth import SingleAuth
 from tests.kit.single_etcd import op_delete, op_put, op_range, op_txn
@@ -71,31 +71,31 @@ def compare(key: bytes, end: bytes = b"") -> list[rpc.Compare]:
 def grants(lease: int) -> Ask:
     request = rpc.LeaseGrantRequest(ID=lease, TTL=100)
     return lambda etcd, caller: etcd.run(
-        LeaseTables(etcd.replica, etcd.machine).grant(request, caller)
+        LeaseStore(etcd.replica, etcd.machine).grant(request, caller)
     )
 
 
 def revoke(lease: int) -> Ask:
     request = rpc.LeaseRevokeRequest(ID=lease)
     return lambda etcd, caller: etcd.run(
-        LeaseTables(etcd.replica, etcd.machine).revoke(request, caller)
+        LeaseStore(etcd.replica, etcd.machine).revoke(request, caller)
     )
 
 
 def renew(lease: int) -> Ask:
     return lambda etcd, caller: etcd.run(
-        LeaseTables(etcd.replica, etcd.machine).permit_renewal(lease, caller)
+        LeaseStore(etcd.replica, etcd.machine).authorize_renewal(lease, caller)
     )
 
 
 def see(*keys: bytes) -> Ask:
     return lambda etcd, caller: etcd.run(
-        LeaseTables(etcd.replica, etcd.machine).permit_sight(keys, caller)
+        LeaseStore(etcd.replica, etcd.machine).authorize_key_read(keys, caller)
     )
 
 
 def list_leases(etcd: SingleAuth, caller: Caller | None) -> Any:
-    return etcd.run(LeaseTables(etcd.replica, etcd.machine).permit_list(caller))
+    return etcd.run(LeaseStore(etcd.replica, etcd.machine).authorize_list(caller))
 
 
 FOR_BOB: dict[str, Ask] = {
@@ -161,7 +161,7 @@ def test_denied_requests_have_no_effect(etcd: SingleAuth, ask: Ask) -> None:
     with pytest.raises(refusals.PermissionDenied):
         ask(etcd, etcd.who("bob"))
     assert etcd.machine.revision == revision
-    assert LeaseTables(etcd.replica, etcd.machine).load(etcd.replica.session) == [(1, 60), (2, 60)]
+    assert LeaseStore(etcd.replica, etcd.machine).load(etcd.replica.session) == [(1, 60), (2, 60)]
 
 
 @pytest.mark.parametrize("ask", ALL.values(), ids=ALL)
@@ -221,12 +221,12 @@ def test_a_denied_lease_list_leaves_no_statement_open(etcd: SingleAuth) -> None:
 
 
 def test_attached_keys_lists_the_keys_of_all_leases(etcd: SingleAuth) -> None:
-    assert list(leases.attached_keys(etcd.replica.session)) == [b"wl", b"zl"]
+    assert list(leases.all_attached_keys(etcd.replica.session)) == [b"wl", b"zl"]
     with etcd.replica.session as session:
         for lease in (-5, 3, 1 << 62):
             for number in range(900):
-                leases.move(session, b"k%04d" % number, 0, lease)
-    assert len(list(leases.attached_keys(etcd.replica.session))) == 2702
+                leases.reattach_key(session, b"k%04d" % number, 0, lease)
+    assert len(list(leases.all_attached_keys(etcd.replica.session))) == 2702
 
 
 def test_a_command_is_authorized_by_the_state_that_it_executes_on(etcd: SingleAuth) -> None:
@@ -234,10 +234,12 @@ def test_a_command_is_authorized_by_the_state_that_it_executes_on(etcd: SingleAu
     revoked = rpc.AuthUserRevokeRoleRequest(name="bob", role="rw")
     results = etcd.replica.write_batch(
         [
-            Command(Kind.PUT, rpc.PutRequest(key=b"wk"), caller=bob),
-            Command(Kind.USER_REVOKE_ROLE, revoked, caller=etcd.root),
-            Command(Kind.PUT, rpc.PutRequest(key=b"wk"), caller=bob),
-            Command(Kind.PUT, rpc.PutRequest(key=b"wk"), caller=bob._replace(revision=1000)),
+            KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob),
+            KvCommand(KvCommandKind.USER_REVOKE_ROLE, revoked, caller=etcd.root),
+            KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob),
+            KvCommand(
+                KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob._replace(revision=1000)
+            ),
         ]
     )
     assert isinstance(results[2], refusals.AuthOldRevision)
@@ -248,48 +250,55 @@ def test_a_command_is_authorized_by_the_state_that_it_executes_on(etcd: SingleAu
 def test_a_command_authorized_by_the_keys_of_a_lease_does_not_run_inline(etcd: SingleAuth) -> None:
     put_, bob = rpc.PutRequest(key=b"wk", lease=1), etcd.who("bob")
     nested = rpc.TxnRequest(success=[rpc.RequestOp(request_put=put_)])
-    for kind, request in ((Kind.PUT, put_), (Kind.TXN, nested)):
-        assert etcd.machine.is_quick(Command(kind, request))
-        assert not etcd.machine.is_quick(Command(kind, request, caller=bob))
-    plain = Command(Kind.PUT, rpc.PutRequest(key=b"wk"), caller=bob)
-    assert etcd.machine.is_quick(plain)
-    assert not etcd.machine.is_quick(Command(Kind.AUTH_ENABLE, rpc.AuthEnableRequest()))
+    for kind, request in ((KvCommandKind.PUT, put_), (KvCommandKind.TXN, nested)):
+        assert etcd.machine.can_run_inline(KvCommand(kind, request))
+        assert not etcd.machine.can_run_inline(KvCommand(kind, request, caller=bob))
+    plain = KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob)
+    assert etcd.machine.can_run_inline(plain)
+    assert not etcd.machine.can_run_inline(
+        KvCommand(KvCommandKind.AUTH_ENABLE, rpc.AuthEnableRequest())
+    )
 
 
 def test_enabling_applies_to_the_rest_of_its_batch(etcd: SingleAuth) -> None:
     etcd.change(rpc.AuthDisableRequest(), etcd.root)
-    put_ = Command(Kind.PUT, rpc.PutRequest(key=b"wk"))
-    enable = Command(Kind.AUTH_ENABLE, rpc.AuthEnableRequest())
+    put_ = KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"))
+    enable = KvCommand(KvCommandKind.AUTH_ENABLE, rpc.AuthEnableRequest())
     results = etcd.replica.write_batch([put_, enable, put_])
     assert isinstance(results[2], refusals.UserEmpty)
     assert results[0].header.revision
 
 
-@pytest.mark.parametrize("kind", [Kind.COMPACT, Kind.ALARM])
-def test_maintenance_is_allowed_for_root_and_for_members(etcd: SingleAuth, kind: Kind) -> None:
-    request = {Kind.COMPACT: rpc.CompactionRequest(revision=2), Kind.ALARM: rpc.AlarmRequest()}
+@pytest.mark.parametrize("kind", [KvCommandKind.COMPACT, KvCommandKind.ALARM])
+def test_maintenance_is_allowed_for_root_and_for_members(
+    etcd: SingleAuth, kind: KvCommandKind
+) -> None:
+    request = {
+        KvCommandKind.COMPACT: rpc.CompactionRequest(revision=2),
+        KvCommandKind.ALARM: rpc.AlarmRequest(),
+    }
     for caller, refusal in (
         (etcd.who("bob"), refusals.PermissionDenied),
         (Caller("", 0), refusals.UserEmpty),
     ):
         with pytest.raises(refusal):
-            etcd.run(etcd.replica.write(Command(kind, request[kind], caller=caller)))
-    etcd.run(etcd.replica.write(Command(kind, request[kind])))
+            etcd.run(etcd.replica.write(KvCommand(kind, request[kind], caller=caller)))
+    etcd.run(etcd.replica.write(KvCommand(kind, request[kind])))
 
 
 def test_a_read_fails_if_users_change_during_it(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bob, read = etcd.who("bob"), etcd.replica.read_now
+    bob, read = etcd.who("bob"), etcd.replica.read_inline
     revoked = rpc.AuthUserRevokeRoleRequest(name="bob", role="rw")
 
     def overtaken(query: Any) -> Any:
-        monkeypatch.setattr(etcd.replica, "read_now", read)
-        command = Command(Kind.USER_REVOKE_ROLE, revoked, caller=etcd.root)
+        monkeypatch.setattr(etcd.replica, "read_inline", read)
+        command = KvCommand(KvCommandKind.USER_REVOKE_ROLE, revoked, caller=etcd.root)
         etcd.replica.write_batch([command])
         return read(query)
 
-    monkeypatch.setattr(etcd.replica, "read_now", overtaken)
+    monkeypatch.setattr(etcd.replica, "read_inline", overtaken)
     with pytest.raises(refusals.AuthOldRevision):
         range_(b"rk")(etcd, bob)
 
@@ -298,14 +307,14 @@ def test_a_read_during_which_authentication_is_enabled_needs_a_user(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     etcd.change(rpc.AuthDisableRequest(), etcd.root)
-    read = etcd.replica.read_now
+    read = etcd.replica.read_inline
 
     def overtaken(query: Any) -> Any:
-        monkeypatch.setattr(etcd.replica, "read_now", read)
-        etcd.replica.write_batch([Command(Kind.AUTH_ENABLE, rpc.AuthEnableRequest())])
+        monkeypatch.setattr(etcd.replica, "read_inline", read)
+        etcd.replica.write_batch([KvCommand(KvCommandKind.AUTH_ENABLE, rpc.AuthEnableRequest())])
         return read(query)
 
-    monkeypatch.setattr(etcd.replica, "read_now", overtaken)
+    monkeypatch.setattr(etcd.replica, "read_inline", overtaken)
     with pytest.raises(refusals.UserEmpty):
         range_(b"rk")(etcd, None)
 
@@ -315,23 +324,23 @@ def test_lease_keys_are_withheld_while_the_auth_state_is_stale(
 ) -> None:
     etcd = SingleAuth()
     etcd.populate(enable=False)
-    tables = LeaseTables(etcd.replica, etcd.machine)
-    etcd.run(tables.permit_sight([b"a"], None))
+    tables = LeaseStore(etcd.replica, etcd.machine)
+    etcd.run(tables.authorize_key_read([b"a"], None))
 
     async def hear() -> None:
-        await etcd.auth.change(rpc.AuthEnableRequest(), None)
+        await etcd.auth.apply_change(rpc.AuthEnableRequest(), None)
 
-    monkeypatch.setattr(etcd.replica, "barrier", hear)
+    monkeypatch.setattr(etcd.replica, "read_barrier", hear)
     with pytest.raises(refusals.UserEmpty):
-        etcd.run(tables.permit_sight([b"a"], None))
+        etcd.run(tables.authorize_key_read([b"a"], None))
 
 
 def test_a_leader_authorizes_membership_changes_without_a_barrier() -> None:
     etcd = SingleAuth()
-    etcd.run(etcd.auth.before_change())
+    etcd.run(etcd.auth.state_for_authorizing_change())
     assert not etcd.replica.barriers
     etcd.replica.is_leader = False
-    etcd.run(etcd.auth.before_change())
+    etcd.run(etcd.auth.state_for_authorizing_change())
     assert etcd.replica.barriers == 1
 
 
@@ -339,8 +348,8 @@ def test_a_leader_authorizes_membership_changes_without_a_barrier() -> None:
 def test_a_streamed_range_continues_while_users_change(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch, streamed: bool
 ) -> None:
-    monkeypatch.setattr(ranges, "HELD_BYTES", 1)
-    monkeypatch.setattr(ranges, "CHUNK_ROWS", 1)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
+    monkeypatch.setattr(ranges, "RANGE_CHUNK_ROWS", 1)
     names = [b"r%d" % number for number in range(5)]
     for name in names:
         etcd.run(etcd.kv.put(rpc.PutRequest(key=name), etcd.root))
@@ -355,21 +364,23 @@ def test_a_streamed_range_continues_while_users_change(
         pieces: list[bytes] = []
         if streamed:
 
-            async def tell(piece: EncodedRange) -> None:
-                pieces.append(b"".join(piece.encoded()))
+            async def tell(piece: EncodedRangeResponse) -> None:
+                pieces.append(b"".join(piece.serialize()))
                 await add_somebody()
 
             await etcd.kv.range_stream(request, etcd.who("bob"), tell)
             return b"".join(pieces)
-        found = await etcd.kv.interval(request, etcd.who("bob"), flowing=True)
-        assert isinstance(found, LongRange)
-        async for part in found.encoded().parts:
+        found = await etcd.kv.range_encoded(request, etcd.who("bob"), allow_lazy=True)
+        assert isinstance(found, LazyRangeResponse)
+        async for part in found.serialize().parts:
             pieces += part
             await add_somebody()
         return b"".join(pieces)
 
     found = rpc.RangeResponse.FromString(etcd.run(take()))
     assert [pair.key for pair in found.kvs] == [*names, b"rk"]
-    monkeypatch.setattr(etcd.auth, "user_add", lambda *_: etcd.auth.change(revoked, etcd.root))
+    monkeypatch.setattr(
+        etcd.auth, "user_add", lambda *_: etcd.auth.apply_change(revoked, etcd.root)
+    )
     with pytest.raises(refusals.PermissionDenied):
         etcd.run(take())

@@ -16,17 +16,17 @@ from typing import Any
 import pytest
 
 from dqlite_py.api import auth, kv
-from dqlite_py.api.gate import Gate
+from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Call, Route, table
+from dqlite_py.api.routes import CallContext, Route, routes_by_path
 from dqlite_py.auth import tables
-from dqlite_py.auth.passwords import MIN_COST, Passwords
+from dqlite_py.auth.passwords import MIN_BCRYPT_COST, PasswordHasher
 from dqlite_py.auth.refusals import PermissionDenied, UserEmpty
 from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.state import Caller
 from dqlite_py.auth.tokens import SimpleTokens
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
-from dqlite_py.kv.service import AuthCommands
+from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, others_than, run_virtual
@@ -51,7 +51,7 @@ class UserMember(SimReplica):
     """A simulated member with authentication, whose calls go through the gate."""
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        commands = AuthCommands(self.replica, self.machine)
+        commands = AuthCommandWriter(self.replica, self.machine)
         clock = self.clock(asyncio.get_running_loop())
         self.tokens = SimpleTokens(
             self.replica,
@@ -62,17 +62,17 @@ class UserMember(SimReplica):
             ttl_s=LIMIT_S,
         )
         self.auth = AuthService(
-            self.replica, self.machine.auth, commands, self.tokens, Passwords(MIN_COST)
+            self.replica, self.machine.auth, commands, self.tokens, PasswordHasher(MIN_BCRYPT_COST)
         )
         headers = HeaderFiller(self.replica)
         routes = [*kv.routes(self.kv, headers), *auth.routes(self.auth, headers)]
-        self.calls: dict[str, Route] = table(Gate(self.auth).guard(routes))
+        self.calls: dict[str, Route] = routes_by_path(AccessGate(self.auth).guard_routes(routes))
         return [*super().services(), self.auth.run()]
 
     async def call(self, method: str, request: Any, token: str = "") -> Any:
         """Make a call as a client does."""
         route = self.calls[f"/etcdserverpb.{method}"]
-        return await route.handler(request, Call({"token": token} if token else {}))
+        return await route.handler(request, CallContext({"token": token} if token else {}))
 
 
 class UserCluster(SimCluster):
@@ -113,8 +113,8 @@ class Story:
             await self._cluster.members[0].call(f"Auth/{_METHODS[type(request)]}", request)
         for name in ("root", "alice"):
             member = self._cluster.members[1]
-            state = await member.auth.newest()
-            token = await member.tokens.assign(Caller(name, state.revision))
+            state = await member.auth.linearizable_state()
+            token = await member.tokens.issue_token(Caller(name, state.revision))
             self._root, self._alice = self._alice, token
 
     async def step(self) -> None:
@@ -224,8 +224,8 @@ def test_every_member_reflects_acknowledged_auth_changes(seed: int, tmp_path: Pa
         await insist(cluster, "Auth/UserList", rpc.AuthUserListRequest(), story._root)
         states = []
         for member in cluster.members:
-            state = await member.auth.newest()
-            assert state == await member.replica.read_gated(tables.load)
+            state = await member.auth.linearizable_state()
+            assert state == await member.replica.read_committed(tables.load_state)
             states.append(state)
         assert states[0] == states[1] == states[2]
         asked = [line for line in story.told if line.startswith("KV/")]

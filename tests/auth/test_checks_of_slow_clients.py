@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from dqlite_py.lease.service import LeaseTables
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.lease.service import LeaseStore
+from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.replica.read_turns import ReadTurns
+from dqlite_py.replica.read_turns import ReadScheduler
 from tests.kit.loop import run_virtual
 from tests.kit.single_auth import SingleAuth
 
@@ -32,22 +32,22 @@ def test_a_client_that_reads_no_responses_keeps_its_leases_and_its_token() -> No
     etcd.grant(1)
     etcd.change(rpc.AuthEnableRequest())
     token = etcd.log_in("alice", "wonder")
-    tables, read = LeaseTables(etcd.replica, etcd.machine), etcd.replica.read_now
+    tables, read = LeaseStore(etcd.replica, etcd.machine), etcd.replica.read_inline
 
     async def main() -> None:
-        turns = ReadTurns([Here()])
-        etcd.replica.read_gated = lambda query: turns.run(lambda _stop: read(query))  # type: ignore[method-assign]
-        client = Client()
-        client.behind = True
-        ASKER.set(client)
+        turns = ReadScheduler([Here()])
+        etcd.replica.read_committed = lambda query: turns.run(lambda _stop: read(query))  # type: ignore[method-assign]
+        client = ClientState()
+        client.reads_paused = True
+        CURRENT_CLIENT.set(client)
         async with asyncio.timeout(1):
-            caller = await etcd.tokens.caller(token)
-            await tables.permit_renewal(1, caller)
-            await tables.permit_list(caller)
-        answer = asyncio.ensure_future(etcd.replica.read_gated(tables.load))
+            caller = await etcd.tokens.identify_caller(token)
+            await tables.authorize_renewal(1, caller)
+            await tables.authorize_list(caller)
+        answer = asyncio.ensure_future(etcd.replica.read_committed(tables.load))
         await asyncio.sleep(1)
         assert not answer.done(), "an answer does not wait"
-        client.caught_up()
+        client.resume_reads()
         assert [lease for lease, _ in await answer] == [1]
 
     run_virtual(main)

@@ -15,7 +15,7 @@ import pytest
 
 from dqlite_py.auth import passwords, tables
 from dqlite_py.auth.fair_queue import FairQueue
-from dqlite_py.auth.passwords import MIN_COST, Passwords
+from dqlite_py.auth.passwords import MIN_BCRYPT_COST, PasswordHasher
 from dqlite_py.errors import TooManyRequests
 from tests.kit.loop import run_virtual
 from tests.kit.requirements import requires, unavailable
@@ -36,21 +36,21 @@ FLOODS: dict[str, Callable[[int, float], tuple[str, str, bytes | None, str]]] = 
 }
 
 
-@pytest.mark.parametrize("max_waiting", [passwords.MAX_WAITING, FLOODERS // 2])
+@pytest.mark.parametrize("max_waiting", [passwords.MAX_QUEUED_CHECKS, FLOODERS // 2])
 @pytest.mark.parametrize("flood", FLOODS)
 def test_root_logs_in_within_a_few_checks_during_a_flood(
     monkeypatch: pytest.MonkeyPatch, flood: str, max_waiting: int
 ) -> None:
-    monkeypatch.setattr(passwords, "MAX_WAITING", max_waiting)
+    monkeypatch.setattr(passwords, "MAX_QUEUED_CHECKS", max_waiting)
     monkeypatch.setattr(passwords, "_matches", lambda stored, plain: stored == plain)
-    monkeypatch.setattr(Passwords, "_hash", lambda *_: b"")
-    rng, checker = random.Random(1), Passwords()
+    monkeypatch.setattr(PasswordHasher, "_hash", lambda *_: b"")
+    rng, checker = random.Random(1), PasswordHasher()
 
     async def flooder(number: int) -> None:
         while True:
             client, user, stored, password = FLOODS[flood](number, rng.random())
             with suppress(TooManyRequests):
-                await checker.match(stored, password, client=client, user=user)
+                await checker.check_password(stored, password, client=client, user=user)
             await asyncio.sleep(2.0)
 
     async def main() -> None:
@@ -60,7 +60,7 @@ def test_root_logs_in_within_a_few_checks_during_a_flood(
         await asyncio.sleep(2 * FLOODERS * CHECK_S)
         for _ in range(10):
             async with asyncio.timeout(8 * CHECK_S):
-                assert await checker.match(b"right", "right", client=HERE, user="root")
+                assert await checker.check_password(b"right", "right", client=HERE, user="root")
             await asyncio.sleep(rng.random())
         assert not any(task.done() for task in flooders)
 
@@ -110,8 +110,8 @@ def test_checks_run_on_their_own_threads_at_a_lower_priority() -> None:
         return True
 
     own = os.nice(0)
-    assert asyncio.run(Passwords(MIN_COST).verify(check, HERE))
-    assert seen == [("passwords_0", min(19, own + passwords.NICENESS))]
+    assert asyncio.run(PasswordHasher(MIN_BCRYPT_COST).run_credential_check(check, HERE))
+    assert seen == [("passwords_0", min(19, own + passwords.THREAD_NICENESS))]
     assert os.nice(0) == own
 
 
@@ -122,5 +122,5 @@ def test_many_logins_of_one_user_evict_only_its_own_tokens(monkeypatch: pytest.M
     root = etcd.log_in("root", "secret")
     for _ in range(30):
         assert etcd.caller_of(etcd.log_in("alice", "wonder")).name == "alice"
-    assert len(etcd.run(etcd.replica.read_gated(tables.tokens))) == 5 + 1
+    assert len(etcd.run(etcd.replica.read_committed(tables.token_hashes))) == 5 + 1
     assert etcd.caller_of(root).name == "root"

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from dqlite_py.auth.refusals import InvalidAuthToken, VerifyOnlyKey
-from dqlite_py.auth.signed_tokens import KeyUnusable, SignedTokens, signing_keys
+from dqlite_py.auth.signed_tokens import InvalidSigningKey, JwtTokens, load_signing_keys
 from dqlite_py.auth.state import Caller
 from tests.kit.pki import Authority
 
@@ -52,18 +52,18 @@ class Clock:
         return self.time_s
 
 
-def signer(method: str, clock: Clock | None = None, ttl_s: float = 300.0) -> SignedTokens:
+def signer(method: str, clock: Clock | None = None, ttl_s: float = 300.0) -> JwtTokens:
     private, public = KEYS[method]
     wall_s = (clock or Clock()).wall_s
-    return SignedTokens(signing_keys(method, private, public), ttl_s=ttl_s, wall_s=wall_s)
+    return JwtTokens(load_signing_keys(method, private, public), ttl_s=ttl_s, wall_s=wall_s)
 
 
-def caller(tokens: SignedTokens, token: str) -> Caller:
-    return asyncio.run(tokens.caller(token))
+def caller(tokens: JwtTokens, token: str) -> Caller:
+    return asyncio.run(tokens.identify_caller(token))
 
 
-def assign(tokens: SignedTokens, who: Caller = ALICE) -> str:
-    return asyncio.run(tokens.assign(who))
+def assign(tokens: JwtTokens, who: Caller = ALICE) -> str:
+    return asyncio.run(tokens.issue_token(who))
 
 
 @pytest.mark.parametrize("method", KEYS)
@@ -87,8 +87,8 @@ def test_a_token_identifies_its_user_and_revision_until_it_expires(method: str) 
 @pytest.mark.parametrize("method", [name for name in KEYS if not name.startswith("HS")])
 def test_a_public_key_alone_verifies_tokens_but_issues_none(method: str) -> None:
     token = assign(signer(method))
-    keys = signing_keys(method, b"", KEYS[method][1])
-    verifier = SignedTokens(keys, ttl_s=300.0, wall_s=Clock().wall_s)
+    keys = load_signing_keys(method, b"", KEYS[method][1])
+    verifier = JwtTokens(keys, ttl_s=300.0, wall_s=Clock().wall_s)
     assert caller(verifier, token) == ALICE
     with pytest.raises(VerifyOnlyKey):
         assign(verifier)
@@ -155,17 +155,17 @@ def test_a_public_key_is_not_accepted_as_an_hmac_secret() -> None:
     ],
 )
 def test_unusable_keys_are_named_in_the_error(method: str, private: bytes, public: bytes) -> None:
-    with pytest.raises(KeyUnusable):
-        signing_keys(method, private, public)
+    with pytest.raises(InvalidSigningKey):
+        load_signing_keys(method, private, public)
 
 
 def test_a_certificate_works_as_a_public_key(tmp_path: Any) -> None:
     pair = Authority(tmp_path).issue("signer")
     signing, verifying = (
-        SignedTokens(keys, ttl_s=60.0, wall_s=Clock().wall_s)
+        JwtTokens(keys, ttl_s=60.0, wall_s=Clock().wall_s)
         for keys in (
-            signing_keys("ES256", pair.key.read_bytes(), b""),
-            signing_keys("ES256", b"", pair.certificate.read_bytes()),
+            load_signing_keys("ES256", pair.key.read_bytes(), b""),
+            load_signing_keys("ES256", b"", pair.certificate.read_bytes()),
         )
     )
     assert caller(verifying, assign(signing)) == ALICE

@@ -10,9 +10,9 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals, tables
-from dqlite_py.auth.book import log_in_request
+from dqlite_py.auth.book import store_token_request
 from dqlite_py.auth.state import Caller
-from dqlite_py.kv.commands import Command, ExpiredTokens, Kind, encode_command
+from dqlite_py.kv.commands import ExpireTokensRequest, KvCommand, KvCommandKind, encode_command
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_auth import TTL_S, SingleAuth
 from tests.kit.users import add_user
@@ -26,7 +26,7 @@ def etcd() -> SingleAuth:
 
 
 def look_round(etcd: SingleAuth) -> None:
-    etcd.run(etcd.tokens.look_round())
+    etcd.run(etcd.tokens.report_usage_and_expire())
 
 
 def is_known(etcd: SingleAuth, token: str) -> bool:
@@ -86,7 +86,7 @@ def test_login_needs_an_existing_user_and_its_password(etcd: SingleAuth) -> None
 def test_a_huge_login_is_refused_without_waiting_for_a_check(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("dqlite_py.auth.passwords.Passwords.match")
+    monkeypatch.delattr("dqlite_py.auth.passwords.PasswordHasher.check_password")
     for name, password in (("alice", "w" * 100_000), ("n" * 100_000, "wonder")):
         with pytest.raises(refusals.WrongPassword):
             etcd.log_in(name, password)
@@ -126,7 +126,7 @@ def test_a_token_invalidated_during_its_lookup_is_not_cached(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = etcd.log_in("alice", "wonder")
-    read, changes = etcd.replica.read_gated, [rpc.AuthUserChangePasswordRequest(name="alice")]
+    read, changes = etcd.replica.read_committed, [rpc.AuthUserChangePasswordRequest(name="alice")]
 
     async def overtaken(query: Any) -> Any:
         found = await read(query)
@@ -134,7 +134,7 @@ def test_a_token_invalidated_during_its_lookup_is_not_cached(
             await etcd.auth.user_change_password(changes.pop(), etcd.root)
         return found
 
-    monkeypatch.setattr(etcd.replica, "read_gated", overtaken)
+    monkeypatch.setattr(etcd.replica, "read_committed", overtaken)
     is_known(etcd, token)  # concurrent with the change, so either result is valid
     assert not changes
     assert not is_known(etcd, token)
@@ -144,7 +144,7 @@ def test_login_restarts_if_users_change_during_the_password_check(
     etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     passwords = etcd.auth.passwords
-    match, changes = passwords.match, [rpc.AuthUserChangePasswordRequest]
+    match, changes = passwords.check_password, [rpc.AuthUserChangePasswordRequest]
 
     async def overtaken(stored: bytes | None, password: str, **who: str) -> bool:
         found = await match(stored, password, **who)
@@ -153,7 +153,7 @@ def test_login_restarts_if_users_change_during_the_password_check(
             await etcd.auth.user_change_password(request, etcd.root)
         return found
 
-    monkeypatch.setattr(passwords, "match", overtaken)
+    monkeypatch.setattr(passwords, "check_password", overtaken)
     with pytest.raises(refusals.WrongPassword):  # the password has changed meanwhile
         etcd.log_in("alice", "wonder")
 
@@ -164,9 +164,9 @@ def test_a_token_from_an_outdated_login_is_not_stored(etcd: SingleAuth) -> None:
     with pytest.raises(refusals.AuthOldRevision):
         etcd.run(etcd.commands.store(before, b"h" * 32))
     with pytest.raises(refusals.AuthOldRevision):
-        request = log_in_request("alice", b"h" * 32)
-        etcd.run(etcd.replica.write(Command(Kind.AUTHENTICATE, request)))
-    assert tables.tokens(etcd.replica.session) == []
+        request = store_token_request("alice", b"h" * 32)
+        etcd.run(etcd.replica.write(KvCommand(KvCommandKind.AUTHENTICATE, request)))
+    assert tables.token_hashes(etcd.replica.session) == []
 
 
 def test_an_unused_token_expires_and_a_used_one_stays(etcd: SingleAuth) -> None:
@@ -177,7 +177,7 @@ def test_an_unused_token_expires_and_a_used_one_stays(etcd: SingleAuth) -> None:
         etcd.now_s += TTL_S / 10
     assert not is_known(etcd, idle)
     assert is_known(etcd, used)
-    assert len(tables.tokens(etcd.replica.session)) == 1
+    assert len(tables.token_hashes(etcd.replica.session)) == 1
 
 
 def test_many_tokens_expire_in_commands_of_bounded_size(etcd: SingleAuth) -> None:
@@ -188,13 +188,13 @@ def test_many_tokens_expire_in_commands_of_bounded_size(etcd: SingleAuth) -> Non
     etcd.now_s = 2 * TTL_S
     etcd.replica.written.clear()
     look_round(etcd)
-    assert tables.tokens(etcd.replica.session) == []
+    assert tables.token_hashes(etcd.replica.session) == []
     assert max(command.size_bytes for command in etcd.replica.written) <= 32_000
 
 
 def test_a_token_expires_soon_after_its_ttl(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
-    while tables.tokens(etcd.replica.session):
+    while tables.token_hashes(etcd.replica.session):
         look_round(etcd)
         etcd.now_s += TTL_S / 10
     assert TTL_S <= etcd.now_s <= 1.4 * TTL_S
@@ -238,8 +238,8 @@ def test_only_the_leader_accepts_usage_reports(etcd: SingleAuth) -> None:
 
 
 def test_an_expiry_is_never_forwarded() -> None:
-    command = Command(Kind.TOKEN_EXPIRE, ExpiredTokens((b"h" * 32,)))
-    assert command.leader_bound
+    command = KvCommand(KvCommandKind.TOKEN_EXPIRE, ExpireTokensRequest((b"h" * 32,)))
+    assert command.is_leader_bound
     assert command.size_bytes == 32
     with pytest.raises(errors.LeaderChanged):
         encode_command(command)

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.gate import Gate
-from dqlite_py.api.routes import Call
-from dqlite_py.api.watch import WatchJudge, routes
+from dqlite_py.api.gate import AccessGate
+from dqlite_py.api.routes import CallContext
+from dqlite_py.api.watch import WatchAuthorizer, routes
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import History
+from dqlite_py.watch.history import HistoryReader
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.single_auth import SingleAuth
 
@@ -23,12 +23,16 @@ REVOKE = rpc.AuthUserRevokeRoleRequest(name="alice", role="as")
 class Client:
     """Creates watches on ``a`` repeatedly, and reads responses only while ``reads`` is set."""
 
-    def __init__(self, etcd: SingleAuth, call: Call) -> None:
+    def __init__(self, etcd: SingleAuth, call: CallContext) -> None:
         self.hub = WatchHub(
-            etcd.replica, etcd.machine, History(), WatchLimits(stream_max_bytes=1), random.Random(1)
+            etcd.replica,
+            etcd.machine,
+            HistoryReader(),
+            WatchLimits(stream_max_bytes=1),
+            random.Random(1),
         )
-        gate = Gate(etcd.auth)
-        self._route = routes(self.hub, lambda call: WatchJudge(gate, call))[0]
+        gate = AccessGate(etcd.auth)
+        self._route = routes(self.hub, lambda call: WatchAuthorizer(gate, call))[0]
         self._call = call
         self.reads = asyncio.Event()
         self.answers: list[rpc.WatchResponse] = []
@@ -58,12 +62,12 @@ def test_a_permission_revoked_during_backpressure_is_enforced(enabled: bool) -> 
     metadata = {"token": etcd.log_in("alice", "wonder")} if enabled else {}
 
     async def scene() -> list[rpc.WatchResponse]:
-        client = Client(etcd, Call(metadata))
+        client = Client(etcd, CallContext(metadata))
         async with asyncio.TaskGroup() as group:
             stream = group.create_task(client.run())
             await turns()  # the second request was authorized, and waits for the client to read
-            await etcd.auth.change(REVOKE if enabled else rpc.AuthEnableRequest(), etcd.root)
-            await client.hub.judge_again()
+            await etcd.auth.apply_change(REVOKE if enabled else rpc.AuthEnableRequest(), etcd.root)
+            await client.hub.reauthorize_watchers()
             client.reads.set()
             await turns()
             stream.cancel()
@@ -80,7 +84,7 @@ def test_a_permission_revoked_during_backpressure_is_enforced(enabled: bool) -> 
 def test_no_write_after_a_revocation_is_delivered() -> None:
     etcd = SingleAuth()
     etcd.populate()
-    call = Call({"token": etcd.log_in("alice", "wonder")})
+    call = CallContext({"token": etcd.log_in("alice", "wonder")})
 
     async def put(value: bytes) -> None:
         await etcd.kv.put(rpc.PutRequest(key=b"a", value=value), etcd.root)
@@ -89,15 +93,15 @@ def test_no_write_after_a_revocation_is_delivered() -> None:
     async def scene() -> list[rpc.WatchResponse]:
         client = Client(etcd, call)
         client.reads.set()
-        etcd.machine.subscribe(client.hub.advanced)
-        etcd.book.subscribe(client.hub.hold)
+        etcd.machine.subscribe_revision(client.hub.on_revision)
+        etcd.book.subscribe(client.hub.pause_for_auth_change)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(client.hub.run()), group.create_task(client.run())]
             await turns()
             await put(b"before")
-            await etcd.auth.change(REVOKE, etcd.root)
+            await etcd.auth.apply_change(REVOKE, etcd.root)
             await put(b"after")  # before the task that reauthorizes watchers has run
-            await client.hub.judge_again()
+            await client.hub.reauthorize_watchers()
             await put(b"later")
             for task in tasks:
                 task.cancel()
@@ -111,21 +115,21 @@ def test_no_write_after_a_revocation_is_delivered() -> None:
 def test_a_permitted_watch_misses_nothing_while_users_change() -> None:
     etcd = SingleAuth()
     etcd.populate()
-    call = Call({"token": etcd.log_in("alice", "wonder")})
+    call = CallContext({"token": etcd.log_in("alice", "wonder")})
 
     async def scene() -> list[rpc.WatchResponse]:
         client = Client(etcd, call)
         client.reads.set()
-        etcd.machine.subscribe(client.hub.advanced)
-        etcd.book.subscribe(client.hub.hold)
+        etcd.machine.subscribe_revision(client.hub.on_revision)
+        etcd.book.subscribe(client.hub.pause_for_auth_change)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(client.hub.run()), group.create_task(client.run())]
             await turns()
-            await etcd.auth.change(rpc.AuthRoleAddRequest(name="more"), etcd.root)
+            await etcd.auth.apply_change(rpc.AuthRoleAddRequest(name="more"), etcd.root)
             await etcd.kv.put(rpc.PutRequest(key=b"a", value=b"meanwhile"), etcd.root)
             await turns()
             assert not any(one.events for one in client.answers)
-            await client.hub.judge_again()
+            await client.hub.reauthorize_watchers()
             await turns()
             for task in tasks:
                 task.cancel()

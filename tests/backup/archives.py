@@ -6,27 +6,27 @@ import time
 from pathlib import Path
 
 from dqlite_py.backup import segments, storage
-from dqlite_py.backup.archive import Archive, Manifest
-from dqlite_py.backup.inventory import Lister, format_time
-from dqlite_py.backup.rewind import Target, snapshot_at
-from dqlite_py.backup.segments import Segment
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotManifest
+from dqlite_py.backup.inventory import BackupLister, format_time
+from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
+from dqlite_py.backup.segments import ArchiveSegment
 from tests.kit.processes import ServerProcess, eventually
 
 
-def segments_in(place: Path) -> list[Segment]:
+def segments_in(place: Path) -> list[ArchiveSegment]:
     """Return the segments of all timelines, by first index."""
-    parsed = (segments.parse_name(*file) for file in storage.files_in(str(place)))
+    parsed = (segments.parse_name(*file) for file in storage.list_files(str(place)))
     return sorted(filter(None, parsed))
 
 
-def manifest_of(path: Path) -> Manifest:
-    with Archive(str(path)) as opened:
+def manifest_of(path: Path) -> SnapshotManifest:
+    with SnapshotFileReader(str(path)) as opened:
         return opened.manifest
 
 
-def rewound(place: Path, out: Path, target: Target | None = None) -> Manifest:
+def rewound(place: Path, out: Path, target: RecoveryTarget | None = None) -> SnapshotManifest:
     """Rewind to the target, by default the latest state; warnings go to the test's output."""
-    return snapshot_at(str(place), target or Target(), str(out), warn=print)
+    return write_snapshot_at(str(place), target or RecoveryTarget(), str(out), warn=print)
 
 
 def wait_archived(member: ServerProcess, place: Path) -> None:
@@ -35,7 +35,7 @@ def wait_archived(member: ServerProcess, place: Path) -> None:
     eventually(
         lambda: any(
             segment.cluster_id == status.header.cluster_id
-            and segment.last >= status.raftAppliedIndex
+            and segment.last_index >= status.raftAppliedIndex
             for segment in segments_in(place)
         ),
         "the changes to be archived",
@@ -45,13 +45,13 @@ def wait_archived(member: ServerProcess, place: Path) -> None:
 
 def wait_recoverable(member: ServerProcess, place: Path) -> None:
     """Return when a window with a base reaches the last entry that the member has applied."""
-    status, lister = member.client.status(), Lister(str(place))
+    status, lister = member.client.status(), BackupLister(str(place))
     wait_archived(member, place)
     eventually(
         lambda: any(
             window.last_index >= status.raftAppliedIndex
             and window.period.from_ms < window.period.until_ms
-            for window in lister.list().timeline(status.header.cluster_id).windows()
+            for window in lister.list().timeline(status.header.cluster_id).recovery_windows()
         ),
         "a recoverable window up to the last change",
         60.0,

@@ -17,8 +17,8 @@ from pathlib import Path
 import pyrage
 
 from dqlite_py.backup import archive, storage
-from dqlite_py.backup.archive import Archive, Origin, SnapshotRefused
-from dqlite_py.backup.encryption import NO_RECIPIENTS, Identities, KeyRequired, Recipients
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
 from dqlite_py.backup.storage import FileMissing
 from tests.backup.test_archive import ORIGIN, keyspace, table
 
@@ -32,9 +32,9 @@ class Crash(BaseException):
     """Ends an operation in the way that a signal handler does."""
 
 
-def new_key() -> tuple[Recipients, Identities]:
+def new_key() -> tuple[AgeRecipients, AgeIdentities]:
     identity = pyrage.x25519.Identity.generate()
-    return Recipients((str(identity.to_public()),)), Identities([identity])
+    return AgeRecipients((str(identity.to_public()),)), AgeIdentities([identity])
 
 
 class Model:
@@ -43,36 +43,36 @@ class Model:
         self._place, self._faults, self._random = place, faults, random.Random(seed)
         self._recipients, self._identities = new_key()
         self._sources = [keyspace(scratch / "etcd"), table(scratch / "app", 300)]
-        self._stored: dict[str, Origin | None] = dict.fromkeys(NAMES)
+        self._stored: dict[str, SnapshotOrigin | None] = dict.fromkeys(NAMES)
         self._may_lack_sidecar: set[str] = set()
         self.outcomes: Counter[str] = Counter()
 
     def run(self, steps: int) -> None:
-        storage.make(self._place)
+        storage.create_destination(self._place)
         for name in FOREIGN:
             storage.store_bytes(f"{self._place}/{name}", [b"foreign"])
         for step in range(steps):
             name = self._random.choice(NAMES)
-            origin = replace(ORIGIN, index=1000 + step, stale=step % 2 == 0, parent_id=step)
+            origin = replace(ORIGIN, index=1000 + step, stale=step % 2 == 0, parent_cluster_id=step)
             self._change(name, None if self._random.random() < 0.3 else origin)
         storage.remove_unfinished(self._place, NAMES.__contains__)
         present = {name for name, origin in self._stored.items() if origin}
         sidecars = {f"{name}.json" for name in present if name.endswith(".age")}
-        assert {name for name, _ in storage.files_in(self._place)} == {
+        assert {name for name, _ in storage.list_files(self._place)} == {
             *present,
             *sidecars,
             *FOREIGN,
         }
 
-    def _change(self, name: str, origin: Origin | None) -> None:
+    def _change(self, name: str, origin: SnapshotOrigin | None) -> None:
         path, before = f"{self._place}/{name}", self._stored[name]
         recipients = self._recipients if name.endswith(".age") else NO_RECIPIENTS
         try:
             with self._faults(self._random):
                 if origin is None:
-                    archive.delete(path)
+                    archive.delete_snapshot(path)
                 else:
-                    archive.write(path, origin, self._sources, self._tick, recipients)
+                    archive.write_snapshot(path, origin, self._sources, self._tick, recipients)
             allowed = [origin]
             self._may_lack_sidecar.discard(name)
         except (SnapshotRefused, Crash):
@@ -85,16 +85,16 @@ class Model:
         if after is not None:
             self._check_without_key(name, path, after)
 
-    def _check_without_key(self, name: str, path: str, origin: Origin) -> None:
+    def _check_without_key(self, name: str, path: str, origin: SnapshotOrigin) -> None:
         try:
-            assert archive.describe(path).origin == origin
-            archive.verify_stored(path)
+            assert archive.read_summary(path).origin == origin
+            archive.verify_stored_snapshot(path)
         except KeyRequired:
             assert name in self._may_lack_sidecar
 
-    def _content(self, path: str) -> Origin | None:
+    def _content(self, path: str) -> SnapshotOrigin | None:
         try:
-            with Archive(path, self._identities) as opened:
+            with SnapshotFileReader(path, self._identities) as opened:
                 opened.verify()
                 return opened.manifest.origin
         except FileMissing:

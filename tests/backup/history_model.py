@@ -18,11 +18,16 @@ from typing import Any, NamedTuple
 import apsw
 
 from dqlite_py.backup import archive, folder, segments
-from dqlite_py.backup.archive import Manifest, Origin, Source
-from dqlite_py.backup.coverage import PRECISION_S, Sample, Samples, SegmentBuilder
+from dqlite_py.backup.archive import DatabaseSource, SnapshotManifest, SnapshotOrigin
+from dqlite_py.backup.coverage import (
+    COMMIT_TIME_PRECISION_S,
+    CommitSample,
+    CommitSamples,
+    SegmentBuilder,
+)
 from dqlite_py.backup.encryption import NO_RECIPIENTS
 from dqlite_py.kv import store
-from dqlite_py.kv.commands import Note, encode_note
+from dqlite_py.kv.commands import KvEntryMetadata, encode_kv_metadata
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica import entries
 from dqlite_py.vfs import frames
@@ -42,8 +47,8 @@ def _template() -> bytes:
         archive.create_database(str(path))
         connection: Any = apsw.Connection(str(path))
         with closing(connection), connection:
-            store.create(connection)
-            store.set_meta(connection, store.REVISION_FLOOR, _REVISION_MARK)
+            store.create_tables(connection)
+            store.set_meta(connection, store.META_REVISION_FLOOR, _REVISION_MARK)
             store.set_meta(connection, "last_write", _WRITE_MARK)
         return path.read_bytes()
 
@@ -58,7 +63,7 @@ class State(NamedTuple):
         """Return the database file."""
         image = _template()
         for name, size, old, new in (
-            (store.REVISION_FLOOR, 2, _REVISION_MARK, self.revision),
+            (store.META_REVISION_FLOOR, 2, _REVISION_MARK, self.revision),
             ("last_write", 6, _WRITE_MARK, _WRITE_MARK + self.last_write),
         ):
             row = name.encode() + old.to_bytes(size, "big")
@@ -78,7 +83,7 @@ class Span(NamedTuple):
 @dataclass
 class Member:
     name: str
-    samples: Samples = field(default_factory=Samples)
+    samples: CommitSamples = field(default_factory=CommitSamples)
     builder: SegmentBuilder | None = None  # None while the member is down
     steps: int = 0  # of the clock, since it started
 
@@ -97,13 +102,13 @@ class History:
         self._scheduled_ms = 0
         self._stamping = "reliable"
         self._stamp_ms, self._is_stepped = 0, False
-        self._stored: list[segments.Segment] = []
+        self._stored: list[segments.ArchiveSegment] = []
         self._members = [Member(f"n{number + 1}") for number in range(rng.randint(1, 3))]
         for member in self._members:
             member.builder = SegmentBuilder(member.samples, 1, 1, None)
         self._sample()
         self._upload(self._members[0])
-        self.save(folder.BASE, trigger="base")
+        self.save(folder.BASE_PREFIX, trigger="base")
 
     def run(self, steps: int) -> History:
         """Take random steps, and then archive what is left."""
@@ -134,7 +139,7 @@ class History:
     def is_repeated(self, unix_ms: int) -> bool:
         return any(from_ms <= unix_ms <= until_ms for from_ms, until_ms in self.repeated)
 
-    def state_in(self, manifest: Manifest) -> State:
+    def state_in(self, manifest: SnapshotManifest) -> State:
         """Return the state in a snapshot, which must be that of its index, byte for byte."""
         state = self.states[manifest.origin.index]
         assert manifest.origin.cluster_id == self.cluster_id
@@ -157,12 +162,14 @@ class History:
             if before[start : start + PAGE] != after[start : start + PAGE]
         )
         batch = frames.encode(FrameBatch(PAGE, len(after) // PAGE, pages))
-        note = encode_note(Note(new.revision, 0, 0))
+        note = encode_kv_metadata(KvEntryMetadata(new.revision, 0, 0))
         data = self._stamped(entries.encode_frames(ETCD, term, index - 1, note, batch))
         self.log.append(Entry(term, index, EntryKind.NORMAL, data))
         self.states.append(new)
         # Without a reliable stamp, the commit time is the middle between two samples.
-        error_ms = 0 if self._stamping == "reliable" else segments.to_ms(PRECISION_S / 2) + 1
+        error_ms = (
+            0 if self._stamping == "reliable" else segments.to_ms(COMMIT_TIME_PRECISION_S / 2) + 1
+        )
         self._spans.append(Span(self._since_ms, self.now_ms - 1 + error_ms, old))
         self._since_ms = self.now_ms - error_ms
 
@@ -187,7 +194,7 @@ class History:
         if step_ms < 0:
             self._spans.append(Span(self._since_ms, self.now_ms, self.states[-1]))
             self._since_ms = self.now_ms + step_ms
-            margin_ms = segments.to_ms(PRECISION_S)
+            margin_ms = segments.to_ms(COMMIT_TIME_PRECISION_S)
             self.repeated.append((self._since_ms - margin_ms, self.now_ms + margin_ms))
         self.now_ms += step_ms
         self._is_stepped = True
@@ -195,10 +202,10 @@ class History:
             member.steps += 1
 
     # --- the members --------------------------------------------------------------------------
-    def _sample_of(self, member: Member) -> Sample | None:
+    def _sample_of(self, member: Member) -> CommitSample | None:
         if self._stamping == "unreliable":
             return None
-        sample = Sample(len(self.log), self.now_ms / 1000, self.now_ms / 1000, member.steps)
+        sample = CommitSample(len(self.log), self.now_ms / 1000, self.now_ms / 1000, member.steps)
         member.samples.add(sample)
         return sample
 
@@ -212,30 +219,30 @@ class History:
         if builder is None:
             return
         sample = self._sample_of(member)
-        for entry in self.log[builder.last :]:
+        for entry in self.log[builder.last_index :]:
             builder.add(entry)
         if sample is not None:
-            builder.confirm(sample)
-        builder.cut()
+            builder.extend_period(sample)
+        builder.finish_batch()
         source, now_s = (str(self.place), member.name, self.cluster_id), self.now_ms / 1000
-        for batch in builder.complete:
-            self._stored.append(segments.write(*source, batch, now_s, NO_RECIPIENTS))
-        builder.complete.clear()
+        for batch in builder.finished_batches:
+            self._stored.append(segments.write_segment(*source, batch, now_s, NO_RECIPIENTS))
+        builder.finished_batches.clear()
 
     def _stop_or_start(self) -> None:
         member = self._rng.choice(self._members)
         if member.builder is not None:
             member.builder = None
             return
-        member.samples, member.steps = Samples(), 0
+        member.samples, member.steps = CommitSamples(), 0
         if self._rng.random() < 0.3:  # its log no longer reaches back to the archive
             member.builder = SegmentBuilder(member.samples, len(self.log), self.log[-1].term, None)
             self._upload(member)
-            self.save(folder.BASE, trigger="base")
+            self.save(folder.BASE_PREFIX, trigger="base")
             return
-        tail = max(self._stored, key=lambda s: (s.last, s.period.until_ms if s.period else 0))
+        tail = max(self._stored, key=lambda s: (s.last_index, s.period.until_ms if s.period else 0))
         until_ms = tail.period.until_ms if tail.period else None
-        member.builder = SegmentBuilder(member.samples, tail.last, tail.last_term, until_ms)
+        member.builder = SegmentBuilder(member.samples, tail.last_index, tail.last_term, until_ms)
 
     def _save_any(self) -> None:
         kind = self._rng.choice(("schedule", "schedule", "schedule", "stale", "manual"))
@@ -247,19 +254,24 @@ class History:
     def save_scheduled(self, *, stale: bool = False) -> Path:
         """Write a scheduled snapshot, a minute or more after the previous one as cron would."""
         self.now_ms = self._scheduled_ms = max(self.now_ms, self._scheduled_ms + 60_000)
-        return self.save(folder.SCHEDULED, trigger="schedule", stale=stale)
+        return self.save(folder.SCHEDULED_PREFIX, trigger="schedule", stale=stale)
 
     def save(self, name: str, *, trigger: str = "", stale: bool = False) -> Path:
         """Write a snapshot of the present or, if ``stale``, of some earlier state."""
         index = self._rng.randint(1, len(self.log)) if stale else len(self.log)
         position = index, self.log[index - 1].term, self.now_ms / 1000
-        origin = Origin("", self.cluster_id, *position, stale=stale, trigger=trigger)
-        series, unix_s = folder.series_of(name, self._rng.choice(self._members).name), origin.time_s
-        while (path := self.place / folder.file_name(series, unix_s)).exists():
+        origin = SnapshotOrigin("", self.cluster_id, *position, stale=stale, trigger=trigger)
+        series, unix_s = (
+            folder.series_prefix(name, self._rng.choice(self._members).name),
+            origin.unix_time_s,
+        )
+        while (path := self.place / folder.format_file_name(series, unix_s)).exists():
             unix_s += 1
         with tempfile.NamedTemporaryFile() as file:
             Path(file.name).write_bytes(self.states[index].image())
-            archive.write(str(path), origin, [Source("etcd", file.name, creation_index=ETCD)])
+            archive.write_snapshot(
+                str(path), origin, [DatabaseSource("etcd", file.name, creation_index=ETCD)]
+            )
         return path
 
 

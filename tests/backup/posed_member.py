@@ -13,23 +13,25 @@ from typing import Any
 import pytest
 
 from dqlite_py.backup import archive, storage
-from dqlite_py.backup.archive import Manifest, Origin, Source
+from dqlite_py.backup.archive import DatabaseSource, SnapshotManifest, SnapshotOrigin
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.service import BackupService
 from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica.cluster_time import Reading
+from dqlite_py.replica.cluster_time import ClusterTimeReading
 from tests.kit.loop import run_virtual
 
 CLUSTER = 7
 NOON_S = datetime(2026, 6, 1, 12, 0).timestamp()
 
 
-def write_empty_snapshot(path: Path | str, origin: Origin) -> Manifest:
+def write_empty_snapshot(path: Path | str, origin: SnapshotOrigin) -> SnapshotManifest:
     """Write a valid snapshot of an empty keyspace."""
     with tempfile.TemporaryDirectory() as scratch:
         archive.create_database(f"{scratch}/etcd")
-        return archive.write(str(path), origin, [Source("etcd", f"{scratch}/etcd")])
+        return archive.write_snapshot(
+            str(path), origin, [DatabaseSource("etcd", f"{scratch}/etcd")]
+        )
 
 
 class PosedMember:
@@ -47,13 +49,13 @@ class PosedMember:
         elapsed_s = asyncio.get_running_loop().time()
         return NOON_S + elapsed_s + self.clock_error_s(elapsed_s)
 
-    def cluster_time(self) -> Reading:
-        return Reading(self.now_s(), True, 0, "")
+    def cluster_time(self) -> ClusterTimeReading:
+        return ClusterTimeReading(self.now_s(), True, 0, "")
 
     async def ready(self) -> None:
         """The member is always ready."""
 
-    async def barrier(self) -> None:
+    async def read_barrier(self) -> None:
         """The member is always up to date."""
 
     async def is_current(self) -> bool:
@@ -69,20 +71,24 @@ class PosedMember:
         indexes = range(index + 1, self.applied_index + 1)
         return [Entry(1, number, EntryKind.NORMAL, b"") for number in indexes]
 
-    async def save(self, path: str, trigger: str, _recipients: object, *, stale: bool) -> Manifest:
+    async def save(
+        self, path: str, trigger: str, _recipients: object, *, stale: bool
+    ) -> SnapshotManifest:
         await asyncio.sleep(0.5)
         if self._failures:
             raise self._failures.pop(0)
         self.saved.append(Path(path).name)
         position = CLUSTER, self.applied_index, 1, self.now_s()
-        return write_empty_snapshot(path, Origin("", *position, stale=stale, trigger=trigger))
+        return write_empty_snapshot(
+            path, SnapshotOrigin("", *position, stale=stale, trigger=trigger)
+        )
 
     def run_backups(self, config: SnapshotConfig, duration_s: float) -> DestinationHealth:
         """Run the backup service from noon for a virtual duration, and return its health."""
         health = BackupHealth()
 
         async def inline(work: Callable[[Any], Any], _stalled_s: float | None = None) -> Any:
-            return work(archive.nothing)  # virtual time would not wait for a thread
+            return work(archive.ignore_progress)  # virtual time would not wait for a thread
 
         async def main() -> None:
             member: Any = self
@@ -104,11 +110,11 @@ class PosedMember:
 
 def fail_first_listings(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     """Make the next ``count`` listings of any destination fail."""
-    files_in, failures = storage.files_in, [archive.SnapshotRefused(reason="no response")] * count
+    files_in, failures = storage.list_files, [archive.SnapshotRefused(reason="no response")] * count
 
     def unreachable(place: str) -> list[tuple[str, int]]:
         if failures:
             raise failures.pop()
         return files_in(place)
 
-    monkeypatch.setattr(storage, "files_in", unreachable)
+    monkeypatch.setattr(storage, "list_files", unreachable)

@@ -15,55 +15,61 @@ import apsw
 import pytest
 
 from dqlite_py.backup import archive
-from dqlite_py.backup.archive import Archive, Manifest, Origin, SnapshotRefused, Source
+from dqlite_py.backup.archive import (
+    DatabaseSource,
+    SnapshotFileReader,
+    SnapshotManifest,
+    SnapshotOrigin,
+    SnapshotRefused,
+)
 from dqlite_py.cli.main import main
 from dqlite_py.kv import store
 from dqlite_py.transfer.bolt import BoltWriter
 from tests.kit.requirements import require_program
 
-ORIGIN = Origin("1.2.3", 0xABC, index=70, term=3, time_s=1_700_000_000.5)
+ORIGIN = SnapshotOrigin("1.2.3", 0xABC, index=70, term=3, unix_time_s=1_700_000_000.5)
 
 
-def keyspace(path: Path, revisions: int = 5) -> Source:
+def keyspace(path: Path, revisions: int = 5) -> DatabaseSource:
     """Make a keyspace with the key ``a`` at each revision from 2 on."""
     archive.create_database(str(path))
     connection = apsw.Connection(str(path))
-    store.create(connection)
+    store.create_tables(connection)
     for revision in range(2, revisions + 1):
         row = (store.row_id(revision, 0, 0), b"a", 2, revision - 1, 0, b"%d" % revision)
         connection.execute("INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)", row)
-    store.set_meta(connection, store.COMPACT_REVISION, 3)
+    store.set_meta(connection, store.META_COMPACT_REVISION, 3)
     connection.close()
-    return Source("etcd", str(path))
+    return DatabaseSource("etcd", str(path))
 
 
-def table(path: Path, rows: int, name: str = "app") -> Source:
+def table(path: Path, rows: int, name: str = "app") -> DatabaseSource:
     archive.create_database(str(path))
     connection = sqlite3.connect(path)
     connection.execute("CREATE TABLE t(n INTEGER, text TEXT)")
     connection.executemany("INSERT INTO t VALUES(?, ?)", ((n, f"row {n}") for n in range(rows)))
     connection.commit()
     connection.close()
-    return Source(name, str(path), quota_bytes=1 << 30)
+    return DatabaseSource(name, str(path), quota_bytes=1 << 30)
 
 
 @pytest.fixture
 def saved(tmp_path: Path) -> Path:
     found = [table(tmp_path / "app", 50_000), keyspace(tmp_path / "etcd")]
-    archive.write(str(tmp_path / "saved.zip"), ORIGIN, found)
+    archive.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, found)
     return tmp_path / "saved.zip"
 
 
 def test_a_snapshot_round_trips(saved: Path, tmp_path: Path) -> None:
-    with Archive(str(saved)) as found:
+    with SnapshotFileReader(str(saved)) as found:
         found.verify()
         manifest = found.manifest
         etcd, app = manifest.databases
         found.extract(app, str(tmp_path / "out"))
     assert manifest.origin == ORIGIN
     assert (manifest.revision, manifest.compact_revision) == (5, 3)
-    assert (etcd.name, etcd.member, etcd.foreign_keys) == ("etcd", "etcd.sqlite", False)
-    assert (app.member, app.quota_bytes) == ("sql/app.sqlite", 1 << 30)
+    assert (etcd.name, etcd.zip_entry_name, etcd.foreign_keys) == ("etcd", "etcd.sqlite", False)
+    assert (app.zip_entry_name, app.quota_bytes) == ("sql/app.sqlite", 1 << 30)
     assert (tmp_path / "out").read_bytes() == (tmp_path / "app").read_bytes()
     assert saved.stat().st_mode & 0o777 == 0o600
     assert not saved.with_name("saved.zip.part").exists()
@@ -89,19 +95,19 @@ def test_unzip_verifies_it(saved: Path) -> None:
 def test_any_name_is_a_safe_path(tmp_path: Path, name: str) -> None:
     path = str(tmp_path / "saved.zip")
     found = [keyspace(tmp_path / "etcd"), table(tmp_path / "x", 1, name)]
-    member = archive.write(path, ORIGIN, found).databases[1].member
+    member = archive.write_snapshot(path, ORIGIN, found).databases[1].zip_entry_name
     assert member.startswith("sql/")
     assert "/" not in member.removeprefix("sql/")
     with zipfile.ZipFile(path) as file:
         assert member in file.namelist()
         file.extractall(tmp_path / "all")
     assert (tmp_path / "all" / member).exists()
-    with Archive(path) as read:
+    with SnapshotFileReader(path) as read:
         assert read.manifest.databases[1].name == name
 
 
 def refusal(path: Path) -> str:
-    with pytest.raises(SnapshotRefused) as refused, Archive(str(path)) as found:
+    with pytest.raises(SnapshotRefused) as refused, SnapshotFileReader(str(path)) as found:
         found.verify()
     reason: str = refused.value.reason
     assert str(path) in reason
@@ -155,27 +161,29 @@ def test_the_error_names_what_is_missing(tmp_path: Path) -> None:
 
 
 def test_a_manifest_must_name_databases_once(saved: Path) -> None:
-    with Archive(str(saved)) as found:
+    with SnapshotFileReader(str(saved)) as found:
         fields = json.loads(found.manifest.to_json())
     fields["databases"] = [*fields["databases"], fields["databases"][1]]
     with pytest.raises(ValueError):
-        Manifest.from_json(json.dumps(fields))
+        SnapshotManifest.from_json(json.dumps(fields))
 
 
 def test_only_complete_databases_are_saved(tmp_path: Path) -> None:
     path, etcd = str(tmp_path / "saved.zip"), keyspace(tmp_path / "etcd")
     with pytest.raises(SnapshotRefused, match="etcd"):
-        archive.write(path, ORIGIN, [table(tmp_path / "app", 1)])
+        archive.write_snapshot(path, ORIGIN, [table(tmp_path / "app", 1)])
     (tmp_path / "text").write_text("SQLite?")
     with pytest.raises(SnapshotRefused, match="SQLite"):
-        archive.write(path, ORIGIN, [etcd, Source("text", str(tmp_path / "text"))])
+        archive.write_snapshot(path, ORIGIN, [etcd, DatabaseSource("text", str(tmp_path / "text"))])
     with pytest.raises(SnapshotRefused, match=r"absent.*No such file"):
-        archive.write(path, ORIGIN, [etcd, Source("absent", str(tmp_path / "absent"))])
+        archive.write_snapshot(
+            path, ORIGIN, [etcd, DatabaseSource("absent", str(tmp_path / "absent"))]
+        )
     open_elsewhere = sqlite3.connect(tmp_path / "app")
     open_elsewhere.execute("INSERT INTO t VALUES(1, 'x')")
     open_elsewhere.commit()
     with pytest.raises(SnapshotRefused, match="in use"):
-        archive.write(path, ORIGIN, [etcd, Source("app", str(tmp_path / "app"))])
+        archive.write_snapshot(path, ORIGIN, [etcd, DatabaseSource("app", str(tmp_path / "app"))])
     open_elsewhere.close()
     assert not list(tmp_path.glob("saved*"))
 
@@ -184,7 +192,7 @@ def test_an_older_file_stays_until_the_new_one_is_complete(saved: Path) -> None:
     before = saved.read_bytes()
 
     with pytest.raises(SnapshotRefused):
-        archive.store_pieces(str(saved), [before[:-100]])
+        archive.store_chunks(str(saved), [before[:-100]])
     assert saved.read_bytes() == before
     assert not saved.with_name("saved.zip.part").exists()
 
@@ -200,7 +208,7 @@ def etcdctl_file(tmp_path: Path) -> Path:
 
 def test_a_file_saved_by_etcdctl_is_accepted(tmp_path: Path) -> None:
     path = etcdctl_file(tmp_path)
-    with Archive(str(path)) as found:
+    with SnapshotFileReader(str(path)) as found:
         found.verify()
         (etcd,) = found.manifest.databases
         assert (found.manifest.revision, found.manifest.compact_revision) == (5, 3)
@@ -282,7 +290,7 @@ def test_writers_of_one_file_exclude_each_other(saved: Path) -> None:
         assert saved.read_bytes() == old
         yield old[100:]
 
-    archive.store_pieces(str(saved), others())
+    archive.store_chunks(str(saved), others())
     assert saved.read_bytes() == old
     assert [path.name for path in saved.parent.iterdir() if path.suffix == ".part"] == []
 
@@ -295,10 +303,10 @@ def test_the_temporary_file_of_a_killed_process_is_reused(saved: Path) -> None:
 
 @pytest.mark.parametrize("time_s", ["Infinity", "NaN", "1e300", "1e13"])
 def test_a_time_that_cannot_be_displayed_is_refused(saved: Path, time_s: str) -> None:
-    with Archive(str(saved)) as opened:
+    with SnapshotFileReader(str(saved)) as opened:
         fields = json.loads(opened.manifest.to_json())
     with pytest.raises(ValueError, match=r"none of a snapshot|NaN|year"):
-        Manifest.from_json(json.dumps(fields | {"unix_time": float(time_s)}))
+        SnapshotManifest.from_json(json.dumps(fields | {"unix_time": float(time_s)}))
 
 
 def test_databases_are_compressed_at_the_fastest_level(saved: Path, tmp_path: Path) -> None:
@@ -310,9 +318,11 @@ def test_databases_are_compressed_at_the_fastest_level(saved: Path, tmp_path: Pa
 
 
 def test_a_manifest_without_lineage_fields_has_the_defaults(saved: Path) -> None:
-    with Archive(str(saved)) as opened:
+    with SnapshotFileReader(str(saved)) as opened:
         fields = json.loads(opened.manifest.to_json())
     for name in ("stale", "trigger", "parent_id", "branch_index"):
         del fields[name]
-    assert Manifest.from_json(json.dumps(fields)).origin == ORIGIN
-    assert archive.describe(str(saved)) == archive.Summary(ORIGIN, 5, ("etcd", "app"), False)
+    assert SnapshotManifest.from_json(json.dumps(fields)).origin == ORIGIN
+    assert archive.read_summary(str(saved)) == archive.SnapshotSummary(
+        ORIGIN, 5, ("etcd", "app"), False
+    )

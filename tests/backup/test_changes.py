@@ -77,7 +77,11 @@ def require_refusals(place: Path, tmp_path: Path) -> None:
     assert "no snapshot" in refused.stderr
     assert run_snapshot("rewind", str(out), "--until=yesterday").returncode == 2
     index = max(manifest_of(path).origin.index for path in place.glob("*.zip"))
-    needed = [place / s.name for s in segments_in(place) if s.last >= s.first and s.last > index]
+    needed = [
+        place / s.name
+        for s in segments_in(place)
+        if s.last_index >= s.first_index and s.last_index > index
+    ]
     data = needed[0].read_bytes()
     needed[0].write_bytes(data[:-1])
     with pytest.raises(SnapshotRefused, match="is damaged"):

@@ -8,9 +8,9 @@ import pytest
 
 from dqlite_py.backup import segments
 from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.coverage import Sample, Samples, SegmentBuilder
+from dqlite_py.backup.coverage import CommitSample, CommitSamples, SegmentBuilder
 from dqlite_py.backup.encryption import NO_RECIPIENTS
-from dqlite_py.backup.rewind import Target
+from dqlite_py.backup.rewind import RecoveryTarget
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica import entries
 from tests.backup.archives import rewound
@@ -22,8 +22,8 @@ def write(index: int, unix_s: int, *, is_stepped: bool = False) -> Entry:
     return Entry(1, index, EntryKind.NORMAL, data)
 
 
-def sample(samples: Samples, applied: int, unix_s: int, steps: int = 0) -> Sample:
-    taken = Sample(applied, unix_s, unix_s, steps)
+def sample(samples: CommitSamples, applied: int, unix_s: int, steps: int = 0) -> CommitSample:
+    taken = CommitSample(applied, unix_s, unix_s, steps)
     samples.add(taken)
     return taken
 
@@ -32,36 +32,36 @@ def archived(tmp_path: Path, builder: SegmentBuilder) -> Path:
     """Return a directory with a snapshot at ``BASE`` and the builder's segments."""
     place = tmp_path / "backup"
     save(place)
-    builder.cut()
-    for batch in builder.complete:
-        segments.write(str(place), "n1", CLUSTER, batch, 3000.0, NO_RECIPIENTS)
+    builder.finish_batch()
+    for batch in builder.finished_batches:
+        segments.write_segment(str(place), "n1", CLUSTER, batch, 3000.0, NO_RECIPIENTS)
     return place
 
 
 def test_a_time_that_was_repeated_after_an_idle_period_is_refused(tmp_path: Path) -> None:
-    samples, out = Samples(), tmp_path / "out.zip"
+    samples, out = CommitSamples(), tmp_path / "out.zip"
     builder = SegmentBuilder(samples, BASE, 1, None)
     builder.add(write(BASE + 1, 2000))
     for unix_s in range(2000, 2051):
         sample(samples, BASE + 1, unix_s)
     builder.add(write(BASE + 2, 2020, is_stepped=True))  # the clocks went back by 30 s
-    builder.confirm(sample(samples, BASE + 2, 2060, steps=1))
+    builder.extend_period(sample(samples, BASE + 2, 2060, steps=1))
     place = archived(tmp_path, builder)
     with pytest.raises(SnapshotRefused, match="--revision"):
-        rewound(place, out, Target(2030.0))
-    assert rewound(place, out, Target(2010.0)).origin.index == BASE + 1
-    assert rewound(place, out, Target(2055.0)).origin.index == BASE + 2
+        rewound(place, out, RecoveryTarget(2030.0))
+    assert rewound(place, out, RecoveryTarget(2010.0)).origin.index == BASE + 1
+    assert rewound(place, out, RecoveryTarget(2055.0)).origin.index == BASE + 2
 
 
 def test_a_slow_commit_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> None:
-    samples, out = Samples(), tmp_path / "out.zip"
+    samples, out = CommitSamples(), tmp_path / "out.zip"
     builder = SegmentBuilder(samples, BASE, 1, None)
     builder.add(write(BASE + 1, 1990))
-    builder.confirm(sample(samples, BASE + 1, 2003))
-    builder.cut()
+    builder.extend_period(sample(samples, BASE + 1, 2003))
+    builder.finish_batch()
     last = sample(samples, BASE + 2, 2010)
     builder.add(write(BASE + 2, 2000))  # proposed at 2000 s, committed at 2004 s
-    builder.confirm(last)
+    builder.extend_period(last)
     place = archived(tmp_path, builder)
-    assert rewound(place, out, Target(2001.0)).origin.index == BASE + 1
-    assert rewound(place, out, Target(2005.0)).origin.index == BASE + 2
+    assert rewound(place, out, RecoveryTarget(2001.0)).origin.index == BASE + 1
+    assert rewound(place, out, RecoveryTarget(2005.0)).origin.index == BASE + 2

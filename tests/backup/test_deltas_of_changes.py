@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from dqlite_py.backup import archive
-from dqlite_py.backup.archive import Archive, SnapshotRefused
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused
 from dqlite_py.replica import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
@@ -25,13 +25,13 @@ def delta(old: bytes, new: bytes) -> bytes:
 def test_a_delta_rebuilds_its_page_or_the_recovery_is_refused(tmp_path: Path) -> None:
     place = tmp_path / "snapshots"
     save(place)
-    first = archive.genesis_image(PAGE)
+    first = archive.empty_database_image(PAGE)
     second = first[:-500] + Random(1).randbytes(500)
     third = second[:-5] + b"other"
     path = record(place, BASE + 1, delta(first, second), delta(second, third))
     made = tmp_path / "made.zip"
     rewound(place, made)
-    with Archive(str(made)) as opened:
+    with SnapshotFileReader(str(made)) as opened:
         app = opened.manifest.databases[1]
         opened.extract(app, str(tmp_path / "app"), lambda: None)
     assert (tmp_path / "app").read_bytes() == third

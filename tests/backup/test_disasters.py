@@ -17,13 +17,13 @@ import pytest
 
 import dqlite_py
 from dqlite_py.backup import archive
-from dqlite_py.backup.archive import Archive, Source
+from dqlite_py.backup.archive import DatabaseSource, SnapshotFileReader
 from dqlite_py.client import databases
-from dqlite_py.client.servers import Effect
-from dqlite_py.client.wire import DROP_DATABASE, finish
+from dqlite_py.client.servers import Idempotency
+from dqlite_py.client.wire import DROP_DATABASE_RPC, run_blocking
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2
-from dqlite_py.vfs.genesis import genesis_image
+from dqlite_py.vfs.genesis import empty_database_image
 from tests.kit.etcd_client import Refused
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options, etcd_binary
@@ -143,7 +143,7 @@ def save_under_writes(cluster: Cluster, client: UserClient, path: str) -> Kept:
     refused = run_snapshot("save", path, endpoint)
     assert refused.returncode == 1
     assert "--user" in refused.stderr
-    with Archive(path) as saved:
+    with SnapshotFileReader(path) as saved:
         kept.revision = saved.manifest.revision
         assert [one.name for one in saved.manifest.databases] == ["etcd", "app", "ledger"]
     kept.rows = least[0], most[0]
@@ -251,34 +251,42 @@ def test_a_restored_database_has_its_quota_and_change_log_again(tmp_path: Path) 
             app.execute("CREATE TABLE t(n)")
             app.commit()
             servers = app.session.servers
-            finish(databases.set_quota(servers, "app", 1 << 20))
+            run_blocking(databases.set_quota(servers, "app", 1 << 20))
             app.execute("PRAGMA change_log=ON")
             log_bytes = app.execute("PRAGMA change_log").fetchone()
             snapshot("save", path, endpoint)
 
             def restore_as(name: str) -> None:
                 snapshot("restore", path, "--database=app", f"--as={name}", endpoint)
-                quotas = {one.name: one.quota_bytes for one in finish(databases.listed(servers))}
+                quotas = {
+                    one.name: one.quota_bytes
+                    for one in run_blocking(databases.list_databases(servers))
+                }
                 assert quotas[name] == 1 << 20
                 with closing(database(cluster, name)) as back:
                     assert back.execute("PRAGMA change_log").fetchone() == log_bytes != (0,)
                     assert back.execute("SELECT count(*) FROM t").fetchone() == (0,)
 
             app.execute("PRAGMA change_log=OFF")
-            finish(databases.set_quota(servers, "app", 0))
+            run_blocking(databases.set_quota(servers, "app", 0))
             restore_as("app")
-            finish(databases.drop(servers, "app"))
+            run_blocking(databases.drop_database(servers, "app"))
             restore_as("app")
-            finish(databases.create(servers, "copy"))  # as a killed restore leaves it
+            run_blocking(
+                databases.create_database(servers, "copy")
+            )  # as a killed restore leaves it
             restore_as("copy")
 
 
 def test_a_database_that_enforced_foreign_keys_does_so_again(tmp_path: Path) -> None:
-    sources = [Source("etcd", str(tmp_path / "etcd")), Source("app", str(tmp_path / "app"))]
+    sources = [
+        DatabaseSource("etcd", str(tmp_path / "etcd")),
+        DatabaseSource("app", str(tmp_path / "app")),
+    ]
     archive.create_database(sources[0].path)
-    Path(sources[1].path).write_bytes(genesis_image(4096, keys_hold=True))
+    Path(sources[1].path).write_bytes(empty_database_image(4096, foreign_keys=True))
     path = str(tmp_path / "saved.zip")
-    archive.write(path, archive.Origin("0.1.0", 1, 1, 1, 1e9), sources)
+    archive.write_snapshot(path, archive.SnapshotOrigin("0.1.0", 1, 1, 1, 1e9), sources)
     with Cluster(Dqlite(), 1) as cluster:
         cluster.start()
         endpoint = f"--endpoints={cluster.endpoints[0]}"
@@ -304,8 +312,8 @@ def test_a_refused_upload_leaves_no_new_database() -> None:
                     http.request("POST", f"{page}?database=new&create", b"SQLite format 3\0damaged")
                     assert http.getresponse().status == 400
             request = sql_pb2.DropDatabaseRequest(name="used", if_unwritten=True)
-            finish(servers.ask(DROP_DATABASE, request, Effect.REPEATED))
-            assert [one.name for one in finish(databases.listed(servers))] == ["used"]
+            run_blocking(servers.ask(DROP_DATABASE_RPC, request, Idempotency.NOT_IDEMPOTENT))
+            assert [one.name for one in run_blocking(databases.list_databases(servers))] == ["used"]
 
 
 def test_watchers_of_the_old_cluster_get_a_compaction_error(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import pyrage
 import pytest
 
 from dqlite_py.backup import archive, encryption
-from dqlite_py.backup.archive import Archive, SnapshotRefused, Summary
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused, SnapshotSummary
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, KeyRequired
 from tests.backup.destination_model import Crash, new_key
 from tests.backup.test_archive import ORIGIN, keyspace, table
@@ -24,8 +24,8 @@ from tests.kit.requirements import require_program
 
 KEY = pyrage.x25519.Identity.generate()
 PRIVATE, PUBLIC = str(KEY), str(KEY.to_public())
-RECIPIENTS, IDENTITIES = encryption.parse_recipients(PUBLIC), encryption.Identities([KEY])
-BRANCHED = replace(ORIGIN, stale=True, trigger="base", parent_id=2**64 - 1, branch_index=9)
+RECIPIENTS, IDENTITIES = encryption.parse_recipients(PUBLIC), encryption.AgeIdentities([KEY])
+BRANCHED = replace(ORIGIN, stale=True, trigger="base", parent_cluster_id=2**64 - 1, branch_index=9)
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def encrypted(tmp_path: Path) -> Path:
     sources = [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 200, "payroll")]
     path = tmp_path / "backup" / "a.zip.age"
     path.parent.mkdir()
-    manifest = archive.write(str(path), BRANCHED, sources, recipients=RECIPIENTS)
+    manifest = archive.write_snapshot(str(path), BRANCHED, sources, recipients=RECIPIENTS)
     assert [database.name for database in manifest.databases] == ["etcd", "payroll"]
     return path
 
@@ -46,14 +46,16 @@ def tool(*command: object, stdin: bytes = b"") -> bytes:
 
 
 def test_a_server_manages_a_snapshot_that_it_cannot_read(encrypted: Path) -> None:
-    assert archive.describe(str(encrypted)) == Summary(BRANCHED, 5, (), is_encrypted=True)
-    archive.verify_stored(str(encrypted))
+    assert archive.read_summary(str(encrypted)) == SnapshotSummary(
+        BRANCHED, 5, (), is_encrypted=True
+    )
+    archive.verify_stored_snapshot(str(encrypted))
     for identities in (NO_IDENTITIES, new_key()[1]):
         with pytest.raises(KeyRequired, match="--identity"):
-            Archive(str(encrypted), identities)
+            SnapshotFileReader(str(encrypted), identities)
     for file in encrypted.parent.iterdir():
         assert not any(word in file.read_bytes() for word in (b"payroll", b".sqlite"))
-    archive.delete(str(encrypted))
+    archive.delete_snapshot(str(encrypted))
     assert list(encrypted.parent.iterdir()) == []
 
 
@@ -61,8 +63,8 @@ def test_the_key_alone_opens_a_renamed_snapshot(encrypted: Path, tmp_path: Path)
     moved, scratch = str(encrypted.rename(tmp_path / "renamed.zip")), tmp_path / "scratch"
     scratch.mkdir()
     with pytest.raises(KeyRequired, match=r"sidecar .* is missing"):
-        archive.describe(moved)
-    with Archive(moved, IDENTITIES, scratch_dir=str(scratch)) as opened:
+        archive.read_summary(moved)
+    with SnapshotFileReader(moved, IDENTITIES, scratch_dir=str(scratch)) as opened:
         assert list(scratch.iterdir()) == []  # so a kill leaves no plaintext
         assert (opened.is_encrypted, opened.size_bytes) == (True, os.path.getsize(moved))
         opened.extract(opened.manifest.databases[1], f"{tmp_path}/out", durable=False)
@@ -78,7 +80,7 @@ def test_the_age_tool_and_this_program_read_each_other(encrypted: Path, tmp_path
     identities = encryption.load_identities([f"{tmp_path}/key", f"{tmp_path}/theirs"])
     for armor in ([], ["--armor"]):
         encrypted.write_bytes(tool("age", "-e", "-i", tmp_path / "theirs", *armor, stdin=plaintext))
-        with Archive(str(encrypted), identities) as snapshot:
+        with SnapshotFileReader(str(encrypted), identities) as snapshot:
             snapshot.verify()
             assert snapshot.manifest.origin == BRANCHED
 
@@ -159,16 +161,16 @@ def test_damage_is_found_with_and_without_the_key(encrypted: Path, seed: int) ->
     for _ in range(100):
         encrypted.write_bytes(damaged(intact, generator))
         with pytest.raises(SnapshotRefused):
-            archive.verify_stored(path)
+            archive.verify_stored_snapshot(path)
         with pytest.raises(SnapshotRefused):
-            Archive(path, IDENTITIES)
+            SnapshotFileReader(path, IDENTITIES)
     encrypted.write_bytes(intact)
     sidecar = Path(f"{path}.json")
     text = sidecar.read_bytes()
     for _ in range(100):
         sidecar.write_bytes(damaged(text, generator))
         try:
-            assert archive.describe(path).origin == BRANCHED  # the damage was to white space
+            assert archive.read_summary(path).origin == BRANCHED  # the damage was to white space
         except KeyRequired:
             continue
 
@@ -178,18 +180,18 @@ def test_a_stream_that_was_accepted_can_be_restored(tmp_path: Path, seed: int) -
     """``zipfile`` is the reference for the verification of a stream, which is never read back."""
     generator, path = random.Random(seed), f"{tmp_path}/a.zip.age"
     sources = [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 20, "ü")]
-    intact, refusals = b"".join(archive.pieces(ORIGIN, sources)), 0
+    intact, refusals = b"".join(archive.snapshot_chunks(ORIGIN, sources)), 0
     for attempt in range(200):
         data = damaged(intact, generator) if attempt % 20 else intact
         size = generator.choice([1, 7, 500, len(intact)])
         chunks = [data[start : start + size] for start in range(0, len(data), size)]
         try:
-            manifest = archive.store_pieces(path, chunks, recipients=RECIPIENTS)
+            manifest = archive.store_chunks(path, chunks, recipients=RECIPIENTS)
         except SnapshotRefused:
             assert data != intact
             refusals += 1
             continue
-        with Archive(path, IDENTITIES) as opened:
+        with SnapshotFileReader(path, IDENTITIES) as opened:
             opened.verify()
             assert opened.manifest == manifest
             assert manifest.origin == ORIGIN
@@ -201,8 +203,10 @@ def test_a_snapshot_with_zip64_members_is_accepted(
 ) -> None:
     monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 100)  # instead of 2 GiB
     path = f"{tmp_path}/a.zip.age"
-    manifest = archive.write(path, ORIGIN, [keyspace(tmp_path / "etcd")], recipients=RECIPIENTS)
-    with Archive(path, IDENTITIES) as opened:
+    manifest = archive.write_snapshot(
+        path, ORIGIN, [keyspace(tmp_path / "etcd")], recipients=RECIPIENTS
+    )
+    with SnapshotFileReader(path, IDENTITIES) as opened:
         opened.verify()
         assert opened.manifest == manifest
 
@@ -211,7 +215,7 @@ def test_a_sidecar_of_a_newer_format_is_not_trusted(encrypted: Path) -> None:
     sidecar = Path(f"{encrypted}.json")
     sidecar.write_text(json.dumps(json.loads(sidecar.read_text()) | {"format": 2}))
     with pytest.raises(KeyRequired, match="format 2"):
-        archive.describe(str(encrypted))
+        archive.read_summary(str(encrypted))
 
 
 def test_streams_use_bounded_memory(tmp_path: Path) -> None:

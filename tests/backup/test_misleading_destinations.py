@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.backup import archive, retention, storage
-from dqlite_py.backup.archive import Origin, SnapshotRefused, Source
+from dqlite_py.backup.archive import DatabaseSource, SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.encryption import KeyRequired
-from dqlite_py.backup.inventory import Lister
-from dqlite_py.backup.retention import Policy
-from dqlite_py.backup.rewind import Target, snapshot_at
+from dqlite_py.backup.inventory import BackupLister
+from dqlite_py.backup.retention import RetentionPolicy
+from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.cli.main import main
 from tests.backup.test_parts_of_changes import BASE, CLUSTER, others, record, save
 
@@ -25,15 +25,17 @@ AGE_FILE = b"age-encryption.org/v1\n"
 def add_snapshot(place: Path, name: str, index: int, time_s: float, **fields: object) -> None:
     source = place.parent / f"{name}-{time_s}.sqlite"
     archive.create_database(str(source))
-    origin = replace(Origin("", CLUSTER, index, 1, time_s), **fields)
+    origin = replace(SnapshotOrigin("", CLUSTER, index, 1, time_s), **fields)
     path = place / f"{name}-n1-{int(time_s)}.zip"
-    archive.write(str(path), origin, [Source("etcd", str(source), creation_index=3)])
+    archive.write_snapshot(
+        str(path), origin, [DatabaseSource("etcd", str(source), creation_index=3)]
+    )
 
 
-def newest_index(place: Path, target: Target | None = None) -> int:
+def newest_index(place: Path, target: RecoveryTarget | None = None) -> int:
     out, warnings = str(place.parent / "out.zip"), []
-    manifest = snapshot_at(
-        str(place), target or Target(), out, warn=warnings.append, accepts_older=True
+    manifest = write_snapshot_at(
+        str(place), target or RecoveryTarget(), out, warn=warnings.append, accepts_older=True
     )
     return manifest.origin.index
 
@@ -50,7 +52,9 @@ def test_a_new_base_does_not_expire_changes_whose_base_is_elsewhere(place: Path)
     (place / "scheduled-n1-1000.zip").unlink()
     add_snapshot(place, "base", BASE + 50, 3000.0, trigger="base")
     deleted: list[str] = []
-    retention.prune_own(Lister(str(place)).list(), CLUSTER, ["n1"], Policy(1), 4000, deleted.append)
+    retention.prune_automatic_backups(
+        BackupLister(str(place)).list(), CLUSTER, ["n1"], RetentionPolicy(1), 4000, deleted.append
+    )
     assert deleted == []
     assert len(list(place.glob("*.changes"))) == 1
 
@@ -67,7 +71,7 @@ def test_an_unreadable_older_snapshot_may_hide_the_real_cluster(place: Path) -> 
     (place / "scheduled-n1-900.zip.age").write_bytes(AGE_FILE)
     with pytest.raises(KeyRequired):
         newest_index(place)
-    assert newest_index(place, Target(timeline=CLUSTER)) == BASE + 2
+    assert newest_index(place, RecoveryTarget(timeline=CLUSTER)) == BASE + 2
 
 
 def test_a_later_snapshot_with_fewer_changes_makes_the_newest_state_ambiguous(place: Path) -> None:
@@ -82,16 +86,20 @@ def test_a_base_from_a_fast_clock_is_continued_by_its_changes(place: Path) -> No
 
 
 def test_a_revision_that_an_abandoned_timeline_may_have_needs_a_timeline(place: Path) -> None:
-    add_snapshot(place, "base", 5000, 3000.0, cluster_id=8, parent_id=CLUSTER, branch_index=BASE)
+    add_snapshot(
+        place, "base", 5000, 3000.0, cluster_id=8, parent_cluster_id=CLUSTER, branch_index=BASE
+    )
     assert newest_index(place) == 5000
     with pytest.raises(SnapshotRefused, match="several clusters"):
-        newest_index(place, Target(revision=1))
-    assert newest_index(place, Target(revision=1, timeline=8)) == 5000
+        newest_index(place, RecoveryTarget(revision=1))
+    assert newest_index(place, RecoveryTarget(revision=1, timeline=8)) == 5000
 
 
 def test_a_snapshot_with_an_unreliable_time_does_not_extend_its_timeline(place: Path) -> None:
     add_snapshot(place, "scheduled", BASE + 2, 9000.0, has_reliable_time=False)
-    add_snapshot(place, "base", 5000, 3000.0, cluster_id=8, parent_id=CLUSTER, branch_index=BASE)
+    add_snapshot(
+        place, "base", 5000, 3000.0, cluster_id=8, parent_cluster_id=CLUSTER, branch_index=BASE
+    )
     assert newest_index(place) == 5000
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.backup import offline
-from dqlite_py.backup.archive import Archive, reading
+from dqlite_py.backup.archive import SnapshotFileReader, open_immutable
 from dqlite_py.errors import DataDirInUse
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.log_writer import AppendBatch
@@ -34,10 +34,10 @@ def files_of(directory: Path) -> dict[Path, tuple[int, bytes]]:
 
 
 def rows_in(path: str, name: str, query: str) -> list[tuple[object, ...]]:
-    with Archive(path) as snapshot:
+    with SnapshotFileReader(path) as snapshot:
         (saved,) = (one for one in snapshot.manifest.databases if one.name == name)
         snapshot.extract(saved, f"{path}.{name}")
-    with reading(f"{path}.{name}") as connection:
+    with open_immutable(f"{path}.{name}") as connection:
         return list(connection.execute(query))
 
 
@@ -62,13 +62,13 @@ def test_a_stopped_member_gives_a_snapshot_and_stays_unchanged(
                 member.client.put(b"%03d" % number, value)
                 app.execute("INSERT INTO t VALUES(?)", (value,))
         with pytest.raises(DataDirInUse):
-            offline.save(str(data), path)
+            offline.save_offline_snapshot(str(data), path)
         if size == 1:
             member.kill()
         else:
             member.terminate()
         before = files_of(data)
-        manifest = offline.save(str(data), path)
+        manifest = offline.save_offline_snapshot(str(data), path)
         assert files_of(data) == before
     assert manifest.origin.stale is (size > 1)
     expected = [(value,) for value in values]
@@ -89,5 +89,5 @@ def test_the_only_voter_has_committed_its_whole_log(tmp_path: Path) -> None:
             # As after a crash before the commit index of the last entry was stored.
             lagging = HardState(state.term, state.vote, storage.last_index() - 1)
             storage.write((AppendBatch([], lagging),))
-        offline.save(data, path := str(tmp_path / "offline.zip"))
+        offline.save_offline_snapshot(data, path := str(tmp_path / "offline.zip"))
     assert rows_in(path, "etcd", "SELECT value FROM revisions") == [(b"acknowledged",)]

@@ -9,8 +9,13 @@ import msgpack
 import pytest
 
 from dqlite_py.backup import archive
-from dqlite_py.backup.archive import Archive, Origin, SnapshotRefused, Source
-from dqlite_py.backup.rewind import Target
+from dqlite_py.backup.archive import (
+    DatabaseSource,
+    SnapshotFileReader,
+    SnapshotOrigin,
+    SnapshotRefused,
+)
+from dqlite_py.backup.rewind import RecoveryTarget
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig
 from dqlite_py.replica import entries
@@ -44,7 +49,7 @@ def part(number: int, total: int, page: int, byte: int) -> bytes:
 
 def others() -> bytes:
     """Return an entry of another database, to interleave with the transaction."""
-    batch = FrameBatch(PAGE, 1, ((1, archive.genesis_image(PAGE)),))
+    batch = FrameBatch(PAGE, 1, ((1, archive.empty_database_image(PAGE)),))
     return entries.encode_frames(ETCD, 1, 0, b"", frames.encode(batch))
 
 
@@ -55,9 +60,9 @@ def save(place: Path, changes_from: int = 0) -> None:
     for name, number in (("etcd", ETCD), ("app", APP)):
         path = place.parent / f"{name}.sqlite"
         archive.create_database(str(path))
-        sources.append(Source(name, str(path), creation_index=number))
-    origin = Origin("", CLUSTER, BASE, 1, 1000.0, changes_from)
-    archive.write(str(place / "scheduled-n1-1000.zip"), origin, sources)
+        sources.append(DatabaseSource(name, str(path), creation_index=number))
+    origin = SnapshotOrigin("", CLUSTER, BASE, 1, 1000.0, changes_from)
+    archive.write_snapshot(str(place / "scheduled-n1-1000.zip"), origin, sources)
 
 
 def record(place: Path, first: int, *data: bytes | None, node: str = "n1") -> Path:
@@ -71,7 +76,7 @@ def record(place: Path, first: int, *data: bytes | None, node: str = "n1") -> Pa
 
 def pages(snapshot: Path, folder: Path) -> list[int]:
     """Return the first byte of each page of the second database, except its first page."""
-    with Archive(str(snapshot)) as opened:
+    with SnapshotFileReader(str(snapshot)) as opened:
         app = opened.manifest.databases[1]
         path = folder / f"found-{snapshot.name}"
         opened.extract(app, str(path))
@@ -82,7 +87,7 @@ def pages(snapshot: Path, folder: Path) -> list[int]:
 
 def header() -> bytes:
     """Return an entry with the first page, which holds the page count."""
-    page = bytearray(archive.genesis_image(PAGE))
+    page = bytearray(archive.empty_database_image(PAGE))
     page[28:32] = (4).to_bytes(4, "big")
     batch = FrameBatch(PAGE, 4, ((1, bytes(page)),))
     return entries.encode_part(FramesEntry(APP, 1, 0, b"", frames.encode(batch)), 3, 4)
@@ -96,7 +101,7 @@ def test_other_databases_write_between_the_parts(tmp_path: Path) -> None:
     save(place)
     record(place, BASE + 1, *PARTS)
     manifest = rewound(place, out)
-    assert (manifest.origin.index, manifest.origin.changes_from) == (BASE + 7, 0)
+    assert (manifest.origin.index, manifest.origin.open_transaction_index) == (BASE + 7, 0)
     assert pages(out, tmp_path) == [1, 2, 3]
 
 
@@ -113,7 +118,7 @@ def test_a_moment_in_the_middle_of_a_transaction_has_nothing_of_it(tmp_path: Pat
     save(place)
     record(place, BASE + 1, *PARTS[:-1])
     manifest = rewound(place, out)
-    assert (manifest.origin.index, manifest.origin.changes_from) == (BASE + 6, BASE + 1)
+    assert (manifest.origin.index, manifest.origin.open_transaction_index) == (BASE + 6, BASE + 1)
     assert pages(out, tmp_path) == []
 
 
@@ -126,21 +131,21 @@ def test_a_transaction_without_its_beginning_is_refused(tmp_path: Path) -> None:
     assert not (tmp_path / "out.zip").exists()
 
 
-@pytest.mark.parametrize("end", [b"", entries.encode_void(APP, 1)])
+@pytest.mark.parametrize("end", [b"", entries.encode_transaction_abort(APP, 1)])
 def test_an_abandoned_transaction_has_no_effect(tmp_path: Path, end: bytes) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
     record(place, BASE + 1, *PARTS[:2], end, others())
-    assert rewound(place, out).origin.changes_from == 0
+    assert rewound(place, out).origin.open_transaction_index == 0
     assert pages(out, tmp_path) == []
 
 
 def test_only_etcds_changes_have_a_revision(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    page = frames.encode(FrameBatch(PAGE, 1, ((1, archive.genesis_image(PAGE)),)))
+    page = frames.encode(FrameBatch(PAGE, 1, ((1, archive.empty_database_image(PAGE)),)))
     record(place, BASE + 1, entries.encode_frames(APP, 1, 0, b"3.50.1", page), *PARTS)
-    manifest = rewound(place, out, Target(revision=1))
+    manifest = rewound(place, out, RecoveryTarget(revision=1))
     assert manifest.origin.index == BASE + 8
 
 
@@ -166,7 +171,7 @@ def test_a_time_in_an_archive_without_commit_times_comes_with_a_warning(
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
     record(place, BASE + 1, *PARTS)
-    assert rewound(place, out, Target(unix_s=1999.0)).origin.index == BASE
+    assert rewound(place, out, RecoveryTarget(unix_s=1999.0)).origin.index == BASE
     assert "--revision" in capsys.readouterr().out
 
 
@@ -187,19 +192,21 @@ def test_a_member_deletes_only_its_own_unfinished_segments(tmp_path: Path) -> No
     others = {"n1-x-7-1-2-3.changes.part", "n2-7-1-2-3.changes.part"}
     for name in (*others, "n1-7-3-9-9.changes.part", "n1-1+00000000+5+5-7-3-9-9.changes.part"):
         (tmp_path / name).touch()
-    PosedMember().run_backups(SnapshotConfig(folder=str(tmp_path), record_every_s=1.0), 0.1)
+    PosedMember().run_backups(SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0), 0.1)
     assert {path.name for path in tmp_path.glob("*.part")} == others
-    assert segments_in(tmp_path)[0].last == 2
+    assert segments_in(tmp_path)[0].last_index == 2
 
 
 def test_an_unreachable_bucket_at_startup_leaves_no_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record(tmp_path, 1, b"", b"", b"")
-    write_empty_snapshot(tmp_path / "on-demand-n1-1000.zip", Origin("", CLUSTER, 0, 1, 1000.0))
+    write_empty_snapshot(
+        tmp_path / "on-demand-n1-1000.zip", SnapshotOrigin("", CLUSTER, 0, 1, 1000.0)
+    )
     fail_first_listings(monkeypatch, 6)
-    config = SnapshotConfig(folder=str(tmp_path), record_every_s=1.0)
+    config = SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0)
     health = PosedMember().run_backups(config, 10.0)
     assert (health.archive_failures > 0, health.archive_error) == (True, "")
-    ranges = [(segment.first, segment.last) for segment in segments_in(tmp_path)]
+    ranges = [(segment.first_index, segment.last_index) for segment in segments_in(tmp_path)]
     assert ranges == [(1, 3), (4, 10), (11, 10)]  # the idle time has a single segment

@@ -10,10 +10,10 @@ from random import Random
 import pytest
 
 from dqlite_py.backup import retention
-from dqlite_py.backup.archive import Manifest, SnapshotRefused
-from dqlite_py.backup.inventory import Lister, Snapshot, Timeline, format_time
-from dqlite_py.backup.retention import Policy
-from dqlite_py.backup.rewind import Target, parse_time, snapshot_at
+from dqlite_py.backup.archive import SnapshotManifest, SnapshotRefused
+from dqlite_py.backup.inventory import BackupLister, ListedSnapshot, Timeline, format_time
+from dqlite_py.backup.retention import RetentionPolicy
+from dqlite_py.backup.rewind import RecoveryTarget, parse_time, write_snapshot_at
 from dqlite_py.backup.segments import to_ms
 from tests.backup.history_model import FIRST_REVISION, START_MS, History, State, damage
 
@@ -22,12 +22,16 @@ PROBES = 8  # of each kind
 FOREIGN = ("notes.txt", "photos-2024.zip", "scheduled-n1-x.zip", "n1-7-9-1-3.changes", ".hidden")
 
 
-def rewind(history: History, unix_ms: int | None = None, revision: int | None = None) -> Manifest:
-    target = Target(None if unix_ms is None else unix_ms / 1000, revision, history.cluster_id)
+def rewind(
+    history: History, unix_ms: int | None = None, revision: int | None = None
+) -> SnapshotManifest:
+    target = RecoveryTarget(
+        None if unix_ms is None else unix_ms / 1000, revision, history.cluster_id
+    )
     out = history.place.parent / "out.zip"
     out.unlink(missing_ok=True)
     try:
-        return snapshot_at(str(history.place), target, str(out), warn=lambda _: None)
+        return write_snapshot_at(str(history.place), target, str(out), warn=lambda _: None)
     except SnapshotRefused:
         assert not out.exists()
         raise
@@ -44,14 +48,14 @@ def exact_at_revision(history: History, revision: int) -> None:
 
 
 def timeline_of(history: History) -> Timeline:
-    return Lister(str(history.place)).list().timeline(history.cluster_id)
+    return BackupLister(str(history.place)).list().timeline(history.cluster_id)
 
 
 def times_in_windows(history: History, rng: Random) -> list[int]:
     """Return the ends of each window and times inside, except those that the clock repeated."""
     times = [
         unix_ms
-        for window in timeline_of(history).windows()
+        for window in timeline_of(history).recovery_windows()
         for unix_ms in (*window.period, rng.randint(*window.period))
         if not history.is_repeated(unix_ms)
     ]
@@ -117,11 +121,11 @@ def shared_destination(place: Path, rng: Random) -> list[History]:
     return [first, second]
 
 
-def random_policy(rng: Random) -> Policy:
-    return Policy(rng.randint(1, 3), rng.choice((0.0, 0.0, 1.0, 150.0)))
+def random_policy(rng: Random) -> RetentionPolicy:
+    return RetentionPolicy(rng.randint(1, 3), rng.choice((0.0, 0.0, 1.0, 150.0)))
 
 
-def recoverable(history: History, rng: Random) -> dict[int, Manifest]:
+def recoverable(history: History, rng: Random) -> dict[int, SnapshotManifest]:
     """Return the results of rewinds to random times in the windows."""
     return {unix_ms: rewind(history, unix_ms) for unix_ms in times_in_windows(history, rng)}
 
@@ -134,16 +138,18 @@ def files_of(timeline: Timeline) -> set[str]:
     return {s.name for s in timeline.segments} | {s.file.name for s in timeline.snapshots}
 
 
-def served_by(timeline: Timeline, before: dict[int, Manifest], kept: set[str]) -> list[int]:
+def served_by(timeline: Timeline, before: dict[int, SnapshotManifest], kept: set[str]) -> list[int]:
     """Return the times that the snapshots named in ``kept`` gave with the timeline's changes."""
 
-    def serves(base: Snapshot, unix_ms: int, index: int) -> bool:
-        is_earlier = base.origin.index <= index and to_ms(base.origin.time_s) <= unix_ms
-        return is_earlier and any(c.continues(base) and c.last >= index for c in timeline.chains())
+    def serves(base: ListedSnapshot, unix_ms: int, index: int) -> bool:
+        is_earlier = base.origin.index <= index and to_ms(base.origin.unix_time_s) <= unix_ms
+        return is_earlier and any(
+            c.can_replay_on(base) and c.last_index >= index for c in timeline.segment_chains()
+        )
 
     bases = [snapshot for snapshot in timeline.snapshots if snapshot.file.name in kept]
     # A time that no segment covers is recoverable only from the snapshot of that very moment.
-    lost = {to_ms(s.origin.time_s) for s in timeline.snapshots if s not in bases}
+    lost = {to_ms(s.origin.unix_time_s) for s in timeline.snapshots if s not in bases}
     return [
         unix_ms
         for unix_ms, manifest in before.items()
@@ -161,15 +167,19 @@ def test_a_server_prunes_only_its_own_expired_backups(tmp_path: Path, seed: int)
     manual = {s.file.name for s in timeline.snapshots if not s.origin.trigger}
     protected = {*FOREIGN, *manual, *files_of(timeline_of(other))}
     before, deleted, now_s = names_in(place), list[str](), own.now_ms / 1000
-    inventory, members = Lister(str(place)).list(), ("n1", "n2", "n3")
-    retention.prune_own(inventory, own.cluster_id, members, policy, now_s, deleted.append)
+    inventory, members = BackupLister(str(place)).list(), ("n1", "n2", "n3")
+    retention.prune_automatic_backups(
+        inventory, own.cluster_id, members, policy, now_s, deleted.append
+    )
     after = names_in(place)
     assert sorted(Path(path).name for path in deleted) == sorted(before - after)
     assert protected <= after
-    scheduled = [s for s in timeline.snapshots if s.origin.trigger == "schedule" and s.is_dated]
-    young = [s for s in scheduled if not 0 < policy.max_age_s < now_s - s.origin.time_s]
+    scheduled = [
+        s for s in timeline.snapshots if s.origin.trigger == "schedule" and s.has_trusted_time
+    ]
+    young = [s for s in scheduled if not 0 < policy.max_age_s < now_s - s.origin.unix_time_s]
     assert newest.name in after
-    assert [s for s in scheduled if s.file.name in after] == young[-policy.count :]
+    assert [s for s in scheduled if s.file.name in after] == young[-policy.max_count :]
     for unix_ms in served_by(timeline, results, after - manual):
         exact_at_time(own, unix_ms)
 
@@ -185,8 +195,10 @@ def test_prune_keeps_the_newest_good_snapshot_of_each_timeline(tmp_path: Path, s
         damage(path, rng, keeps_manifest=rng.random() < 0.7)
         damaged.add(path.name)
     before, deleted, now_s = names_in(place), list[str](), histories[-1].now_ms / 1000
-    inventory = Lister(str(place)).list()
-    retention.prune_all(inventory, "", random_policy(rng), now_s, deleted.append, lambda _: None)
+    inventory = BackupLister(str(place)).list()
+    retention.prune_destination(
+        inventory, "", random_policy(rng), now_s, deleted.append, lambda _: None
+    )
     after = names_in(place)
     assert sorted(Path(path).name for path in deleted) == sorted(before - after)
     assert set(FOREIGN) <= after
@@ -199,4 +211,4 @@ def test_prune_keeps_the_newest_good_snapshot_of_each_timeline(tmp_path: Path, s
         remaining = timeline_of(history)
         oldest = remaining.snapshots[0].origin.index
         if not inventory.unreadable:  # otherwise it is unknown which changes are needed
-            assert all(segment.last >= oldest for segment in remaining.segments)
+            assert all(segment.last_index >= oldest for segment in remaining.segments)

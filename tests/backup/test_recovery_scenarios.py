@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pyrage
 import pytest
 
-from dqlite_py.backup.archive import Origin
+from dqlite_py.backup.archive import SnapshotOrigin
 from dqlite_py.cli.main import main
 from tests.backup.archives import (
     moment_between_writes,
@@ -123,7 +123,7 @@ def test_an_encrypted_mirror_gets_the_last_changes_while_the_primary_fails(
 def require_verify_to_find_damage(operator: Operator, identity: str) -> None:
     last = segments_in(operator.place)[-1]
     (row,) = operator.rows("verify", identity)
-    assert (row["result"], row["problem"], row["last_index"]) == ("ok", "", last.last)
+    assert (row["result"], row["problem"], row["last_index"]) == ("ok", "", last.last_index)
     table = operator.run("verify", identity)
     assert (table.code, row["name"] in table.out, "ok" in table.out.split()) == (0, True, True)
     path = operator.place / last.name
@@ -169,7 +169,7 @@ def test_rewind_and_prune_across_a_damaged_snapshot_and_a_reset(operator: Operat
     (row,) = [row for row in operator.rows("list") if row["cluster"] == new["timeline"]]
     assert row["name"] == newest.name
     remaining = [s for s in segments_in(operator.place) if f"{s.cluster_id:x}" == new["timeline"]]
-    assert min(segment.last for segment in remaining) >= row["index"]
+    assert min(segment.last_index for segment in remaining) >= row["index"]
     assert operator.rewound_keys(f"--until={before_reset}") == {"first", "second"}
     assert operator.run("verify").code == 0
 
@@ -242,7 +242,9 @@ def only_archiver(cluster: Cluster, place: Path) -> ServerProcess:
         before = client.client.status().raftAppliedIndex
         put(client, "filler")
         wait_archived(client, place)
-        streak.append({s.node for s in segments_in(place) if s.first <= s.last > before})
+        streak.append(
+            {s.member_name for s in segments_in(place) if s.first_index <= s.last_index > before}
+        )
         return len(streak) >= 5 and len(set().union(*streak[-5:])) == 1
 
     eventually(has_settled, "one member to archive alone", 60.0)
@@ -256,7 +258,7 @@ def test_members_that_share_a_directory_upload_once_and_take_over(operator: Oper
     with Cluster(Dqlite(), 3) as cluster:
         cluster.start()
         place.mkdir()
-        overdue = Origin("", cluster["n1"].client.status().header.cluster_id, 1, 1, 5.0)
+        overdue = SnapshotOrigin("", cluster["n1"].client.status().header.cluster_id, 1, 1, 5.0)
         write_empty_snapshot(place / "scheduled-n1-5.zip", overdue)  # makes the schedule due
         schedule = ("--snapshot-schedule=@yearly", "--snapshot-retention=1")
         restart_with(cluster, *operator.server_flags("500ms"), *schedule)
@@ -278,7 +280,8 @@ def test_members_that_share_a_directory_upload_once_and_take_over(operator: Oper
         archiver.start()
         eventually(
             lambda: any(
-                s.node == archiver.name and s.unix_s > returned_s for s in segments_in(place)
+                s.member_name == archiver.name and s.written_unix_s > returned_s
+                for s in segments_in(place)
             ),
             "the returning member to archive",
         )

@@ -12,20 +12,20 @@ import pytest
 
 from dqlite_py.auth import tables
 from dqlite_py.backup import archive
-from dqlite_py.backup.archive import Origin, SnapshotRefused
+from dqlite_py.backup.archive import SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.restore import (
-    BUMP_MAX,
-    LEAP,
+    MAX_REVISION_BUMP,
+    RESTORE_INDEX_GAP,
     UNFINISHED_SUFFIX,
-    Revisions,
-    begin_with,
-    restore,
-    settle,
-    stage,
+    RevisionBump,
+    install_staged,
+    restore_data_dir,
+    stage_backup,
+    with_staged_databases,
 )
 from dqlite_py.cluster import beginning as beginnings
-from dqlite_py.cluster.beginning import Beginning
-from dqlite_py.cluster.first_start import found
+from dqlite_py.cluster.beginning import InitialState
+from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DataDirInUse
 from dqlite_py.journal import base_index
@@ -36,19 +36,19 @@ from dqlite_py.replica import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
 from tests.backup.test_archive import keyspace, table
 
-ORIGIN = Origin("1.2.3", 0xABC, index=70, term=3, time_s=1_700_000_000.0)
+ORIGIN = SnapshotOrigin("1.2.3", 0xABC, index=70, term=3, unix_time_s=1_700_000_000.0)
 KILLED = 9
 
 
 @pytest.fixture
 def snapshot(tmp_path: Path) -> str:
     path = str(tmp_path / "saved.zip")
-    archive.write(path, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)])
+    archive.write_snapshot(path, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)])
     return path
 
 
-def beginning() -> Beginning:
-    return found(ServerConfig(), Random(1).randbytes)
+def beginning() -> InitialState:
+    return create_single_member_cluster(ServerConfig(), Random(1).randbytes)
 
 
 def require_whole(folder: Path) -> None:
@@ -58,22 +58,22 @@ def require_whole(folder: Path) -> None:
     manifest = manifests.load(OsDisk(), str(folder))
     assert manifest is not None
     catalog = catalogs.decode(manifest.payload)
-    assert manifest.index == 70 + 2 + LEAP
+    assert manifest.index == 70 + 2 + RESTORE_INDEX_GAP
     assert [one.name for one in catalog.databases] == ["etcd", "app"]
     assert catalog.databases[1].quota_bytes == 1 << 30
     for record in catalog.databases:
-        assert 70 + LEAP < record.creation_index <= manifest.index
-        base = base_index.load(OsDisk(), datadir.base_path(1, record.file_name))
+        assert 70 + RESTORE_INDEX_GAP < record.creation_index <= manifest.index
+        base = base_index.load(OsDisk(), datadir.base_index_path(1, record.file_name))
         assert base is not None
-        assert base.index == base.last_frames == manifest.index
-        with archive.reading(datadir.database_path(1, record.file_name)) as session:
+        assert base.index == base.last_write_index == manifest.index
+        with archive.open_immutable(datadir.database_path(1, record.file_name)) as session:
             assert session.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     datadir.close()
 
 
 def test_a_restore_creates_the_first_members_directory(snapshot: str, tmp_path: Path) -> None:
     target = tmp_path / "data"
-    restore(snapshot, str(target), OsDisk(), beginning())
+    restore_data_dir(snapshot, str(target), OsDisk(), beginning())
     require_whole(target)
     assert {path.name for path in tmp_path.iterdir()} == {"etcd", "app", "saved.zip", "data"}
 
@@ -87,7 +87,7 @@ def test_nothing_is_overwritten(snapshot: str, tmp_path: Path, name: str) -> Non
     else:
         target.write_text("mine")
     with pytest.raises(SnapshotRefused, match="--data-dir"):
-        restore(snapshot, str(target), OsDisk(), beginning())
+        restore_data_dir(snapshot, str(target), OsDisk(), beginning())
     assert (target / name if name else target).read_text() == "mine"
 
 
@@ -97,7 +97,7 @@ def test_a_damaged_snapshot_leaves_nothing(snapshot: str, tmp_path: Path) -> Non
     Path(snapshot).write_bytes(data)
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(SnapshotRefused):
-        restore(snapshot, str(tmp_path / "data"), OsDisk(), beginning())
+        restore_data_dir(snapshot, str(tmp_path / "data"), OsDisk(), beginning())
     assert sorted(tmp_path.rglob("*")) == before
 
 
@@ -105,9 +105,9 @@ def test_concurrent_restores_exclude_each_other(snapshot: str, tmp_path: Path) -
     target = str(tmp_path / "data")
     other = DataDir.open(OsDisk(), target + UNFINISHED_SUFFIX)
     with pytest.raises(DataDirInUse):
-        restore(snapshot, target, OsDisk(), beginning())
+        restore_data_dir(snapshot, target, OsDisk(), beginning())
     other.close()
-    restore(snapshot, target, OsDisk(), beginning())
+    restore_data_dir(snapshot, target, OsDisk(), beginning())
 
 
 class Mortal(OsDisk):
@@ -165,14 +165,16 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
         def begin(left: int = left, folder: Path = folder) -> None:
             disk = Mortal(left)
             datadir = DataDir.open(disk, str(folder))
-            staged = stage(datadir, disk, snapshot)
-            beginnings.store(datadir, disk, begin_with(beginning(), staged))
-            settle(datadir, disk)
+            staged = stage_backup(datadir, disk, snapshot)
+            beginnings.store_initial_state(
+                datadir, disk, with_staged_databases(beginning(), staged)
+            )
+            install_staged(datadir, disk)
 
         code = ended(begin)
         assert code in (0, KILLED)
         datadir = DataDir.open(OsDisk(), str(folder))  # refuses a half-finished directory
-        settle(datadir, OsDisk())
+        install_staged(datadir, OsDisk())
         assert not (folder / RESTORE_DIRECTORY).exists()
         is_member = datadir.identity is not None
         datadir.close()
@@ -191,7 +193,9 @@ def test_a_command_killed_while_it_restores_leaves_no_directory(
 ) -> None:
     target = tmp_path / "data"
     for left in range(0, 500, 3):
-        code = ended(lambda left=left: restore(snapshot, str(target), Mortal(left), beginning()))
+        code = ended(
+            lambda left=left: restore_data_dir(snapshot, str(target), Mortal(left), beginning())
+        )
         assert code in (0, KILLED)
         if target.exists():
             require_whole(target)
@@ -200,41 +204,41 @@ def test_a_command_killed_while_it_restores_leaves_no_directory(
 
 
 def etcd_of(folder: Path) -> Any:
-    return archive.reading(str(folder / "db" / "1" / "etcd.sqlite"))
+    return archive.open_immutable(str(folder / "db" / "1" / "etcd.sqlite"))
 
 
 def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> None:
     source = keyspace(tmp_path / "etcd")
     connection = apsw.Connection(source.path)
-    tables.create(connection)
+    tables.create_tables(connection)
     connection.execute("INSERT INTO alarms VALUES(x'0000000000000001', 1)")
     connection.execute("INSERT INTO auth_tokens VALUES(x'01', 'root')")
     connection.execute("INSERT INTO auth_users VALUES('root', x'02', 0)")
-    store.set_meta(connection, store.DOWNGRADE_TARGET, 3)
+    store.set_meta(connection, store.META_DOWNGRADE_TARGET, 3)
     connection.close()
-    archive.write(str(tmp_path / "saved.zip"), ORIGIN, [source])
-    restore(str(tmp_path / "saved.zip"), str(tmp_path / "data"), OsDisk(), beginning())
+    archive.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, [source])
+    restore_data_dir(str(tmp_path / "saved.zip"), str(tmp_path / "data"), OsDisk(), beginning())
     with etcd_of(tmp_path / "data") as session:
         for gone in ("alarms", "auth_tokens"):
             assert session.execute(f"SELECT * FROM {gone}").fetchall() == []
         assert session.execute("SELECT name FROM auth_users").fetchall() == [("root",)]
-        assert store.get_meta(session, store.DOWNGRADE_TARGET, 0) == 0
+        assert store.get_meta(session, store.META_DOWNGRADE_TARGET, 0) == 0
 
 
 def test_a_revision_bump_compacts_the_old_revisions(snapshot: str, tmp_path: Path) -> None:
-    revisions = Revisions(bump=1000, mark_compacted=True)
-    restore(snapshot, str(tmp_path / "data"), OsDisk(), beginning(), revisions)
+    revisions = RevisionBump(amount=1000, mark_compacted=True)
+    restore_data_dir(snapshot, str(tmp_path / "data"), OsDisk(), beginning(), revisions)
     with etcd_of(tmp_path / "data") as session:
         assert store.current_revision(session) == 1005
-        assert store.get_meta(session, store.COMPACT_REVISION, 0) == 1005
+        assert store.get_meta(session, store.META_COMPACT_REVISION, 0) == 1005
 
 
 @pytest.mark.parametrize(
-    ("bump", "mark"), [(1, False), (0, True), (-1, True), (BUMP_MAX + 1, True)]
+    ("bump", "mark"), [(1, False), (0, True), (-1, True), (MAX_REVISION_BUMP + 1, True)]
 )
 def test_an_invalid_revision_bump_is_refused(bump: int, mark: bool) -> None:
     with pytest.raises(SnapshotRefused, match="--bump-revision"):
-        Revisions(bump, mark)
+        RevisionBump(bump, mark)
 
 
 def test_a_mount_point_is_refused_before_anything_is_unpacked(
@@ -243,5 +247,5 @@ def test_a_mount_point_is_refused_before_anything_is_unpacked(
     (tmp_path / "volume").mkdir()
     monkeypatch.setattr(os.path, "ismount", lambda path: path == str(tmp_path / "volume"))
     with pytest.raises(SnapshotRefused, match="--cluster-init --restore"):
-        restore(snapshot, str(tmp_path / "volume"), OsDisk(), beginning())
+        restore_data_dir(snapshot, str(tmp_path / "volume"), OsDisk(), beginning())
     assert not Path(f"{tmp_path}/volume{UNFINISHED_SUFFIX}").exists()

@@ -14,11 +14,11 @@ from random import Random
 import pytest
 
 from dqlite_py.backup import archive, rollback
-from dqlite_py.backup.archive import Archive, Origin
-from dqlite_py.backup.restore import AS_SAVED, restore
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotOrigin
+from dqlite_py.backup.restore import NO_REVISION_BUMP, restore_data_dir
 from dqlite_py.cluster import reset
-from dqlite_py.cluster.beginning import Beginning
-from dqlite_py.cluster.first_start import found
+from dqlite_py.cluster.beginning import InitialState
+from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.datadir import ROLLBACK_DIRECTORY, DataDir
@@ -50,40 +50,48 @@ class FailingDisk(OsDisk):
 def saved(directory: Path, rows: int) -> str:
     directory.mkdir()
     sources = [keyspace(directory / "etcd"), table(directory / "app", rows)]
-    archive.write(f"{directory}.zip", Origin("1", rows, 70 + rows, 3, 1.7e9), sources)
+    archive.write_snapshot(
+        f"{directory}.zip", SnapshotOrigin("1", rows, 70 + rows, 3, 1.7e9), sources
+    )
     return f"{directory}.zip"
 
 
-def roll_back(data: Path, disk: OsDisk, path: str, new: Beginning) -> None:
+def roll_back(data: Path, disk: OsDisk, path: str, new: InitialState) -> None:
     with (
         closing(DataDir.open(disk, str(data))) as datadir,
-        rollback.workspace(datadir, disk),
-        Archive(path) as snapshot,
+        rollback.rollback_workspace(datadir, disk),
+        SnapshotFileReader(path) as snapshot,
     ):
-        rollback.prepare(datadir, disk, snapshot, new, AS_SAVED)
-        rollback.commit(datadir, rollback.Record(new.identity.cluster_id, ASIDE, "request", ()))
+        rollback.prepare_rollback(datadir, disk, snapshot, new, NO_REVISION_BUMP)
+        rollback.commit_rollback(
+            datadir, rollback.RollbackRecord(new.identity.cluster_id, ASIDE, "request", ())
+        )
 
 
 def state_of(data: Path) -> tuple[int, int, int, int]:
     """Recover as a start does; return the cluster id, its lineage and the number of rows."""
     with closing(DataDir.open(OsDisk(), str(data))) as datadir:
-        rollback.finish(datadir, OsDisk())
+        rollback.finish_rollback(datadir, OsDisk())
         catalog = catalogs.decode(reset.load_manifest(datadir, OsDisk()).payload)
-        assert reset.examine(datadir, OsDisk()).identity.cluster_id == catalog.cluster_id
-        with archive.reading(datadir.database_path(1, catalog.databases[1].file_name)) as app:
+        assert reset.inspect_survivor(datadir, OsDisk()).identity.cluster_id == catalog.cluster_id
+        with archive.open_immutable(
+            datadir.database_path(1, catalog.databases[1].file_name)
+        ) as app:
             ((rows,),) = app.execute("SELECT count(*) FROM t")
     assert not (data / ROLLBACK_DIRECTORY).exists()
-    return catalog.cluster_id, catalog.parent_id, catalog.branch_index, rows
+    return catalog.cluster_id, catalog.parent_cluster_id, catalog.branch_index, rows
 
 
 @pytest.mark.parametrize("stays_down", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_an_interrupted_rollback_leaves_one_complete_member(
     tmp_path: Path, stays_down: bool
 ) -> None:
-    old, new = (found(ServerConfig(), Random(seed).randbytes) for seed in (1, 2))
+    old, new = (
+        create_single_member_cluster(ServerConfig(), Random(seed).randbytes) for seed in (1, 2)
+    )
     new = replace(new, token=old.token)
     template, data = tmp_path / "template", tmp_path / "data"
-    restore(saved(tmp_path / "old", OLD_ROWS), str(template), OsDisk(), old)
+    restore_data_dir(saved(tmp_path / "old", OLD_ROWS), str(template), OsDisk(), old)
     path = saved(tmp_path / "new", NEW_ROWS)
     before = old.identity.cluster_id, OLD_ROWS, 70 + OLD_ROWS, OLD_ROWS
     after = new.identity.cluster_id, NEW_ROWS, 70 + NEW_ROWS, NEW_ROWS

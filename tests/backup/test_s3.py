@@ -16,7 +16,7 @@ import pytest
 
 import dqlite_py
 from dqlite_py.backup import archive, s3, storage
-from dqlite_py.backup.archive import Archive, SnapshotRefused, Source
+from dqlite_py.backup.archive import DatabaseSource, SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.cli.main import main
 from jepsen.nodes.bucket import BUCKET, HOST, BucketServer, why_no_bucket
@@ -83,28 +83,28 @@ def log_in(monkeypatch: pytest.MonkeyPatch, server: BucketServer, user: str) -> 
         monkeypatch.setenv(name, value)
 
 
-def incompressible(path: Path, size_bytes: int) -> Source:
+def incompressible(path: Path, size_bytes: int) -> DatabaseSource:
     archive.create_database(str(path))
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT randomblob({size_bytes}) AS data")
-    return Source("app", str(path))
+    return DatabaseSource("app", str(path))
 
 
 def test_a_listing_has_only_the_files_of_its_own_prefix(place: str) -> None:
     for path in (f"{place}/a", f"{place}/deeper/b", f"{place}-sibling/c"):
         storage.store_bytes(path, [b"da", b"ta"])
     storage.store_bytes(f"{place}/empty", [])
-    assert storage.files_in(place) == storage.files_in(f"{place}/") == [("a", 4), ("empty", 0)]
+    assert storage.list_files(place) == storage.list_files(f"{place}/") == [("a", 4), ("empty", 0)]
     for _ in range(2):
         storage.unlink(f"{place}/a")
-    for operation in (storage.read_bytes, Archive):
+    for operation in (storage.read_bytes, SnapshotFileReader):
         with pytest.raises(FileMissing):
             operation(f"{place}/a")
 
 
 def test_a_missing_bucket_is_not_an_empty_destination(proxy: Proxy) -> None:
     with pytest.raises(SnapshotRefused, match="NoSuchBucket") as refused:
-        storage.files_in("s3://absent/x")
+        storage.list_files("s3://absent/x")
     assert not isinstance(refused.value, FileMissing)
     assert "\n" not in refused.value.reason
 
@@ -114,17 +114,17 @@ def test_reads_take_few_requests_on_one_connection(
 ) -> None:
     sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", 18 << 20)]
     path = f"{place}/a.zip"
-    archive.write(path, ORIGIN, sources)
+    archive.write_snapshot(path, ORIGIN, sources)
     proxy.requests.clear()
     proxy.response_bytes = 0
-    assert archive.describe(path).databases == ("etcd", "app")
+    assert archive.read_summary(path).databases == ("etcd", "app")
     assert (len(proxy.requests), proxy.response_bytes) == (3, 128 << 10)
-    with Archive(path) as opened:
+    with SnapshotFileReader(path) as opened:
         opened.extract(opened.manifest.databases[1], f"{tmp_path}/out", durable=False)
     assert (tmp_path / "out").read_bytes() == (tmp_path / "app").read_bytes()
     assert len(proxy.requests) <= 11
     proxy.requests.clear()
-    with storage.opened(path) as file:
+    with storage.open_file(path) as file:
         assert file.read() == storage.read_bytes(path)
     assert len(proxy.requests) == 4
     assert len(proxy.client_ports) == 1
@@ -132,7 +132,7 @@ def test_reads_take_few_requests_on_one_connection(
 
 def test_a_file_that_is_replaced_during_a_read_is_refused(place: str) -> None:
     storage.store_bytes(f"{place}/a", [bytes(200_000)])
-    with storage.opened(f"{place}/a") as file:
+    with storage.open_file(f"{place}/a") as file:
         assert file.read(10) == bytes(10)
         storage.store_bytes(f"{place}/a", [b"x" * 200_000])
         with pytest.raises(OSError, match="was replaced"):
@@ -162,7 +162,7 @@ def test_a_silent_service_times_out(
     server.pause()
     try:
         with pytest.raises(SnapshotRefused, match="Read timeout"):
-            storage.files_in(place)
+            storage.list_files(place)
     finally:
         server.resume()
 
@@ -201,18 +201,18 @@ def test_the_documented_policy_is_sufficient(
     sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", SMALL_PART_BYTES)]
     path, (recipients, identities) = f"{POLICY_PLACE}/a.zip.age", new_key()
     log_in(monkeypatch, server, "documented")
-    storage.check(POLICY_PLACE)
-    archive.write(path, ORIGIN, sources, recipients=recipients)
+    storage.probe_destination(POLICY_PLACE)
+    archive.write_snapshot(path, ORIGIN, sources, recipients=recipients)
     with pytest.raises(SnapshotRefused, match="AccessDenied"):
-        storage.check(f"s3://{BUCKET}/elsewhere")
+        storage.probe_destination(f"s3://{BUCKET}/elsewhere")
     log_in(monkeypatch, server, "reader")
-    assert [name for name, _ in storage.files_in(POLICY_PLACE)] == ["a.zip.age", "a.zip.age.json"]
-    archive.verify_stored(path)
-    with Archive(path, identities) as opened:
+    assert [name for name, _ in storage.list_files(POLICY_PLACE)] == ["a.zip.age", "a.zip.age.json"]
+    archive.verify_stored_snapshot(path)
+    with SnapshotFileReader(path, identities) as opened:
         opened.verify()
     log_in(monkeypatch, server, "documented")
-    archive.delete(path)
-    assert storage.files_in(POLICY_PLACE) == []
+    archive.delete_snapshot(path)
+    assert storage.list_files(POLICY_PLACE) == []
 
 
 @pytest.mark.parametrize(  # SeaweedFS lists uploads without the action that AWS requires
@@ -223,7 +223,7 @@ def test_the_check_names_a_missing_permission(
 ) -> None:
     log_in(monkeypatch, server, user_without(action))
     with pytest.raises(SnapshotRefused, match=f"policy allows {action}$"):
-        storage.check(f"{POLICY_PLACE}/permissions")
+        storage.probe_destination(f"{POLICY_PLACE}/permissions")
 
 
 def test_a_rotated_credentials_file_needs_no_restart(
@@ -236,9 +236,9 @@ def test_a_rotated_credentials_file_needs_no_restart(
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
     file.write_text(f"[default]\naws_access_key_id={user}\naws_secret_access_key=revoked\n")
     with pytest.raises(SnapshotRefused, match="credentials"):
-        storage.files_in(place)
+        storage.list_files(place)
     file.write_text(f"[default]\naws_access_key_id={user}\naws_secret_access_key={secret}\n")
-    assert storage.files_in(place) == []
+    assert storage.list_files(place) == []
 
 
 def test_check_config_warns_about_an_unreachable_bucket(

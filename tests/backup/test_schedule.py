@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.archive import Archive, Origin, SnapshotRefused
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.health import DestinationHealth
-from dqlite_py.backup.schedule import next_time_s
+from dqlite_py.backup.schedule import next_due_time_s
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig, load
 from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests
@@ -31,13 +31,15 @@ YEARS_S = 1e8
 
 def play(place: Path, member: PosedMember, minutes: int) -> DestinationHealth:
     """Run a once-a-minute schedule that retains two snapshots, for the given number of minutes."""
-    return member.run_backups(SnapshotConfig("* * * * *", 2, folder=str(place)), 60 * minutes + 30)
+    return member.run_backups(
+        SnapshotConfig("* * * * *", 2, directory=str(place)), 60 * minutes + 30
+    )
 
 
 def save_earlier(place: Path, series: str, unix_s: float) -> Path:
     """Write a snapshot without a trigger, as older versions and users do."""
     path = place / f"{series}-{int(unix_s)}.zip"
-    write_empty_snapshot(path, Origin("", CLUSTER, 10, 1, unix_s))
+    write_empty_snapshot(path, SnapshotOrigin("", CLUSTER, 10, 1, unix_s))
     return path
 
 
@@ -57,7 +59,7 @@ def test_retention_keeps_the_newest_snapshots(tmp_path: Path) -> None:
     assert names(tmp_path) == others | set(member.saved[-2:])
     assert member.saved[-1] == f"scheduled-n1-{int(health.snapshot_unix_s)}.zip"
     assert health.snapshot_size_bytes == (tmp_path / member.saved[-1]).stat().st_size
-    assert (health.snapshot_failures, health.snapshot_took_s) == (0, pytest.approx(0.5))
+    assert (health.snapshot_failures, health.snapshot_duration_s) == (0, pytest.approx(0.5))
 
 
 def test_a_failure_is_counted_and_retried(tmp_path: Path) -> None:
@@ -76,7 +78,7 @@ def test_a_disk_failure_stops_the_scheduler(tmp_path: Path) -> None:
 def test_snapshots_of_an_earlier_process_are_reported(tmp_path: Path) -> None:
     earlier = save_earlier(tmp_path, "scheduled-n1", NOON_S)
     health = play(tmp_path, PosedMember(), 0)
-    assert (health.snapshot_unix_s, health.snapshot_took_s) == (NOON_S, 0)
+    assert (health.snapshot_unix_s, health.snapshot_duration_s) == (NOON_S, 0)
     assert health.snapshot_size_bytes == earlier.stat().st_size
 
 
@@ -97,7 +99,7 @@ def test_a_scheduled_time_missed_during_a_stop_is_caught_up(tmp_path: Path) -> N
     ],
 )
 def test_due_times_follow_cron(schedule: str, due: datetime) -> None:
-    assert next_time_s(schedule, NOON_S) == due.timestamp()
+    assert next_due_time_s(schedule, NOON_S) == due.timestamp()
 
 
 @pytest.fixture
@@ -115,7 +117,7 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_a_repeated_hour_yields_no_due_time_in_the_past(schedule: str) -> None:
     for minute in range(60):
         now_s = datetime(2026, 10, 25, 2, minute, 5, fold=1).timestamp()
-        assert now_s < next_time_s(schedule, now_s) <= now_s + 25 * 3600
+        assert now_s < next_due_time_s(schedule, now_s) <= now_s + 25 * 3600
 
 
 def test_a_clock_that_was_years_ahead_does_not_block_snapshots(tmp_path: Path) -> None:
@@ -196,7 +198,9 @@ def test_a_server_saves_automatically_and_keeps_the_backup_of_a_lost_cluster(
         member.client.put(b"k", b"v")
         # An overdue snapshot makes the schedule due at the start, so the test waits for no minute.
         overdue = tmp_path / "scheduled-n1-5.zip"
-        write_empty_snapshot(overdue, Origin("", member.client.status().header.cluster_id, 1, 1, 5))
+        write_empty_snapshot(
+            overdue, SnapshotOrigin("", member.client.status().header.cluster_id, 1, 1, 5)
+        )
         member.command += ["--snapshot-schedule=@yearly", "--snapshot-retention=1"]
         member.restart()
         member.wait_log(b"expired backup deleted")
@@ -209,6 +213,6 @@ def test_a_server_saves_automatically_and_keeps_the_backup_of_a_lost_cluster(
         assert saved.name == f"scheduled-n1-{int(metric('last_success_timestamp_seconds'))}.zip"
         assert metric("last_size_bytes") == saved.stat().st_size
         assert metric("failures_total") == 0
-        with Archive(str(saved)) as archive:
+        with SnapshotFileReader(str(saved)) as archive:
             archive.verify()
             assert archive.manifest.revision == 2

@@ -26,13 +26,13 @@ def test_a_new_directory_removes_those_of_killed_processes(tmp_path: Path) -> No
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
         theirs = Path(other.stdout.readline().decode().strip())
-        with scratch.folder(str(tmp_path)) as mine:
+        with scratch.temporary_directory(str(tmp_path)) as mine:
             assert (theirs / "data").exists()
             assert {str(one) for one in tmp_path.iterdir()} == {str(theirs), mine}
         other.kill()
         other.wait(30)
     assert list(tmp_path.iterdir()) == [theirs]
-    with scratch.folder(str(tmp_path)) as mine:
+    with scratch.temporary_directory(str(tmp_path)) as mine:
         assert [str(one) for one in tmp_path.iterdir()] == [mine]
     assert not list(tmp_path.iterdir())
 
@@ -44,10 +44,10 @@ def test_a_concurrent_cleanup_skips_a_directory_that_is_being_removed(
 
     def removing(path: str) -> None:
         monkeypatch.setattr(shutil, "rmtree", remove)
-        with scratch.folder(str(tmp_path)):
+        with scratch.temporary_directory(str(tmp_path)):
             remove(path)
 
     monkeypatch.setattr(shutil, "rmtree", removing)
-    with scratch.folder(str(tmp_path)) as made:
+    with scratch.temporary_directory(str(tmp_path)) as made:
         (Path(made) / "some").write_bytes(b"1")
     assert not list(tmp_path.iterdir())

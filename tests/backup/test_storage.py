@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.backup import archive, storage
-from dqlite_py.backup.archive import Archive, SnapshotRefused
+from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.encryption import NO_RECIPIENTS
 from dqlite_py.backup.storage import FileMissing
 from tests.backup.destination_model import Model, new_key
@@ -27,16 +27,16 @@ from tests.backup.test_archive import ORIGIN, keyspace
 from tests.kit.requirements import MOUNTS, requires
 
 OPERATIONS: tuple[Callable[[str], object], ...] = (
-    storage.make,
-    storage.files_in,
-    storage.check,
+    storage.create_destination,
+    storage.list_files,
+    storage.probe_destination,
     storage.unlink,
     storage.read_bytes,
     lambda place: storage.store_bytes(place, [b"data"]),
     lambda place: storage.remove_unfinished(place, lambda _: True),
-    archive.describe,
-    archive.delete,
-    Archive,
+    archive.read_summary,
+    archive.delete_snapshot,
+    SnapshotFileReader,
 )
 
 
@@ -65,16 +65,16 @@ def test_an_unusual_directory_name_is_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    storage.make(name)
-    storage.check(name)
+    storage.create_destination(name)
+    storage.probe_destination(name)
     assert list((tmp_path / name).iterdir()) == []
 
 
 def test_a_missing_directory_is_empty_and_a_missing_file_is_reported(tmp_path: Path) -> None:
-    assert storage.files_in(f"{tmp_path}/absent") == []
+    assert storage.list_files(f"{tmp_path}/absent") == []
     assert storage.remove_unfinished(f"{tmp_path}/absent", lambda _: True) == []
     storage.unlink(f"{tmp_path}/absent")
-    for operation in (storage.read_bytes, storage.check, Archive):
+    for operation in (storage.read_bytes, storage.probe_destination, SnapshotFileReader):
         with pytest.raises(FileMissing):
             operation(f"{tmp_path}/absent")
 
@@ -87,7 +87,7 @@ def test_a_listing_skips_a_file_that_vanishes(
     entries = sorted(os.scandir(tmp_path), key=lambda entry: entry.name)
     (tmp_path / "b").unlink()
     monkeypatch.setattr(os, "scandir", lambda _: nullcontext(entries))
-    assert storage.files_in(str(tmp_path)) == [("a", 1), ("c", 1)]
+    assert storage.list_files(str(tmp_path)) == [("a", 1), ("c", 1)]
 
 
 def test_a_check_returns_although_the_mount_hangs(
@@ -96,7 +96,7 @@ def test_a_check_returns_although_the_mount_hangs(
     responds = threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: responds.wait(60))
     with pytest.raises(SnapshotRefused, match=r"0\.05 s"):
-        storage.check(str(tmp_path), timeout_s=0.05)
+        storage.probe_destination(str(tmp_path), timeout_s=0.05)
     responds.set()
     for thread in threading.enumerate():
         if thread.name == "backup-probe":
@@ -111,7 +111,7 @@ def test_only_own_abandoned_files_are_removed(tmp_path: Path) -> None:
     for name in (*abandoned, *retained):
         (tmp_path / name).touch()
     own = {"a.zip", "b.zip.age", "c.zip.age", "d.zip", "e.zip.age", "running.zip"}
-    with storage.writing(f"{tmp_path}/running.zip") as write:
+    with storage.open_atomic_writer(f"{tmp_path}/running.zip") as write:
         write(b"data")
         removed = storage.remove_unfinished(str(tmp_path), own.__contains__)
     assert removed == ["a.zip", "b.zip.age", "c.zip.age.json", "d.zip"]
@@ -172,11 +172,11 @@ def test_snapshots_are_saved_on_a_network_share(tmp_path: Path, has_locks: bool)
     sources, share = [keyspace(tmp_path / "etcd")], f"{tmp_path}/share"
     with pytest.MonkeyPatch.context() as monkeypatch:
         emulate_share(monkeypatch, has_locks=has_locks)
-        storage.make(share)
-        storage.check(share)
+        storage.create_destination(share)
+        storage.probe_destination(share)
         for name, recipients in [("a.zip", NO_RECIPIENTS), ("b.zip.age", new_key()[0])] * 2:
-            archive.write(f"{share}/{name}", ORIGIN, sources, recipients=recipients)
-            archive.verify_stored(f"{share}/{name}")
+            archive.write_snapshot(f"{share}/{name}", ORIGIN, sources, recipients=recipients)
+            archive.verify_stored_snapshot(f"{share}/{name}")
     assert sorted(os.listdir(share)) == ["a.zip", "b.zip.age", "b.zip.age.json"]
 
 
@@ -184,7 +184,7 @@ def test_concurrent_writers_do_not_mix_their_data_without_locks(tmp_path: Path) 
     path = f"{tmp_path}/file"
     with pytest.MonkeyPatch.context() as monkeypatch:
         emulate_share(monkeypatch, has_locks=False)
-        with storage.writing(path) as write:
+        with storage.open_atomic_writer(path) as write:
             write(b"first, ")
             storage.store_bytes(path, [b"second"])
             assert storage.read_bytes(path) == b"second"
@@ -198,7 +198,7 @@ def test_a_disk_that_returns_other_data_is_noticed(
     sources = [keyspace(tmp_path / "etcd")]
     monkeypatch.setattr(os, "fsync", lambda descriptor: os.pwrite(descriptor, b"damage", 300))
     with pytest.raises(SnapshotRefused, match="differs"):
-        archive.write(f"{tmp_path}/a.zip", ORIGIN, sources)
+        archive.write_snapshot(f"{tmp_path}/a.zip", ORIGIN, sources)
     assert os.listdir(tmp_path) == ["etcd"]
 
 
@@ -211,15 +211,15 @@ def test_a_full_disk_keeps_the_old_snapshot(tmp_path: Path) -> None:
     try:
         recipients, identities = new_key()
         path = f"{disk}/a.zip.age"
-        archive.write(path, ORIGIN, sources, recipients=recipients)
+        archive.write_snapshot(path, ORIGIN, sources, recipients=recipients)
         with pytest.raises(OSError, match="No space"):
             (disk / "filler").write_bytes(bytes(1 << 20))
         for target in (path, f"{disk}/b.zip.age"):
             with pytest.raises(SnapshotRefused, match="No space left"):
-                archive.write(target, ORIGIN, sources, recipients=recipients)
+                archive.write_snapshot(target, ORIGIN, sources, recipients=recipients)
         with pytest.raises(SnapshotRefused, match=r"No space left.*MiB free"):
-            Archive(path, identities, scratch_dir=str(disk))
-        archive.verify_stored(path)
+            SnapshotFileReader(path, identities, scratch_dir=str(disk))
+        archive.verify_stored_snapshot(path)
         assert sorted(os.listdir(disk)) == ["a.zip.age", "a.zip.age.json", "filler"]
     finally:
         subprocess.run(["umount", "--lazy", disk], check=True)

@@ -12,9 +12,9 @@ import pytest
 
 import dqlite_py
 from dqlite_py.client import calls, databases, session
-from dqlite_py.client.servers import Effect
+from dqlite_py.client.servers import Idempotency
 from dqlite_py.client.transaction import Request
-from dqlite_py.client.wire import EXECUTE, finish
+from dqlite_py.client.wire import EXECUTE_RPC, run_blocking
 from dqlite_py.pb import sql_pb2
 from tests.cancellation.injection import EXPECTED_WARNINGS, SignalAnywhere
 from tests.kit.fake_sql import FakeSql
@@ -102,7 +102,7 @@ def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(session, "changed_last", interrupt)  # called after each response
+        patch.setattr(session, "last_change_count", interrupt)  # called after each response
         connection.executemany("INSERT INTO t VALUES (?)", [(bytes(600_000),)] * 2)
     with pytest.raises(dqlite_py.TransactionLost):
         connection.commit()
@@ -139,12 +139,12 @@ def test_an_interrupted_write_cannot_overtake_the_next_one(
 
     def deliver():
         with closing(dqlite_py.connect(url)) as other:
-            finish(other.session.servers.ask(EXECUTE, held[0], Effect.KEYED))
+            run_blocking(other.session.servers.call_unary(EXECUTE_RPC, held[0], Idempotency.KEYED))
 
     connection.isolation_level = None
     connection.execute("INSERT INTO t VALUES ('initial')")
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(calls.CallWire, "ask", hold)
+        patch.setattr(calls.GrpcTransport, "call_unary", hold)
         connection.execute("UPDATE t SET a = 'interrupted'")
     if arrives_first:
         deliver()
@@ -161,7 +161,7 @@ def test_an_interrupted_write_cannot_overtake_the_next_one(
 def test_a_response_to_another_request_is_an_error(url, connection, commits):
     connection.execute("INSERT INTO t VALUES (1)")
     stale = Request(execute=sql_pb2.Statement(sql="SELECT 'stale'"), sequence=99)
-    finish(connection.session._transaction._stream.send(stale))
+    run_blocking(connection.session._transaction._stream.send(stale))
     with pytest.raises(dqlite_py.OperationalError, match="another request"):
         connection.commit() if commits else connection.execute("SELECT 'own'")
 
@@ -171,7 +171,7 @@ def test_an_unread_response_is_an_error_on_a_server_without_sequence_numbers(com
     with FakeSql() as fake, closing(dqlite_py.connect(fake.url())) as connection:
         connection.execute("BEGIN")
         stale = Request(execute=sql_pb2.Statement(sql="SELECT 'stale'"))
-        finish(connection.session._transaction.send(stale))
+        run_blocking(connection.session._transaction.send(stale))
         with pytest.raises(dqlite_py.TransactionLost, match="was interrupted"):
             connection.commit() if commits else connection.execute("SELECT 'own'")
 
@@ -195,4 +195,4 @@ def test_an_interrupted_read_in_the_callers_thread_leaves_the_members_readers_us
         connection.create_function("here", 1, int)  # only a read in this thread can call it
         for _ in range(20):
             assert connection.execute("SELECT here(sum(a)) FROM t").fetchall() == [(300,)]
-        finish(databases.drop(connection.session.servers, "direct"))
+        run_blocking(databases.drop_database(connection.session.servers, "direct"))

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Iterable
 from typing import Any
 
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqltext import quote_identifier
 
 
 def apply(copy: sqlite3.Connection, changes: Iterable[dict[str, Any]]) -> None:
@@ -17,11 +17,11 @@ def apply(copy: sqlite3.Connection, changes: Iterable[dict[str, Any]]) -> None:
                 copy.execute(change["sql"])
             continue
         assert change["op"] != "reread", change
-        table = quoted(change["table"])
+        table = quote_identifier(change["table"])
         if (old := change.get("old")) is not None:
-            same = " AND ".join(f"{quoted(name)} IS ?" for name in old)
+            same = " AND ".join(f"{quote_identifier(name)} IS ?" for name in old)
             found = copy.execute(f"DELETE FROM {table} WHERE {same}", tuple(old.values()))
             assert found.rowcount == 1, change
         if (new := change.get("new")) is not None:
-            names, marks = ",".join(map(quoted, new)), ",".join("?" * len(new))
+            names, marks = ",".join(map(quote_identifier, new)), ",".join("?" * len(new))
             copy.execute(f"INSERT INTO {table}({names}) VALUES({marks})", tuple(new.values()))

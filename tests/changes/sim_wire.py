@@ -6,21 +6,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from dqlite_py.api.feed import FeedCall
-from dqlite_py.api.routes import Call
-from dqlite_py.api.status import status_of
+from dqlite_py.api.feed import ChangesHandler
+from dqlite_py.api.routes import CallContext
+from dqlite_py.api.status import grpc_status_of
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.client.servers import Servers
+from dqlite_py.client.servers import FailoverClient
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.wire import CallFailed
 from dqlite_py.errors import DqliteError
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.sim_cluster import SimReplica
 from tests.kit.sql_cluster import NAME, SqlReplica
 
 
-async def _without_authentication(_call: Call, work: Callable[[None], Awaitable[Any]], /) -> Any:
+async def _without_authentication(
+    _call: CallContext, work: Callable[[None], Awaitable[Any]], /
+) -> Any:
     return await work(None)
 
 
@@ -34,11 +36,11 @@ class SimStream:
         self._handler = asyncio.create_task(self._serve(member, request))
 
     async def _serve(self, member: SqlReplica, request: pb.ChangesRequest) -> None:
-        handler = FeedCall(member.sql.feeds, _without_authentication)
+        handler = ChangesHandler(member.sql.feeds, _without_authentication)
         try:
-            await handler.changes(request, self._responses.put, Call())
-        except (DqliteError, Refused) as error:
-            code, text = status_of(error)
+            await handler.stream_changes(request, self._responses.put, CallContext())
+        except (DqliteError, GrpcError) as error:
+            code, text = grpc_status_of(error)
             await self._responses.put(CallFailed(code.name, text))
 
     async def receive(self) -> Any:
@@ -90,4 +92,4 @@ async def open_feed(
     def dial(name: str) -> Any:
         return SimWire(by_name[name])
 
-    return await AsyncFeed(Servers(settings, dial), settings, tables, since).open()
+    return await AsyncFeed(FailoverClient(settings, dial), settings, tables, since).open()

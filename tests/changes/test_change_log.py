@@ -11,33 +11,33 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.sql.feed import told
+from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sqlite import change_log
-from dqlite_py.sqlite.change_log import KEPT_BYTES_MIN, switch, wanted
+from dqlite_py.sqlite.change_log import MIN_RETENTION_BYTES, parse_retention_pragma, set_retention
 from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.statements import StatementError, Statements
+from dqlite_py.sqlite.statements import StatementError, StatementRunner
 from tests.changes.replica_of_feed import apply
 
 
 class Writer:
     """Runs statements as the leader does, as single requests or in an interactive transaction."""
 
-    def __init__(self, kept_bytes: int = change_log.KEPT_BYTES) -> None:
+    def __init__(self, kept_bytes: int = change_log.DEFAULT_RETENTION_BYTES) -> None:
         self.connection = apsw.Connection(":memory:")
         self.connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
-        switch(self.connection, kept_bytes, newest=7)
-        found = change_log.ends(self.connection)
+        set_retention(self.connection, kept_bytes, newest=7)
+        found = change_log.position_range(self.connection)
         assert found is not None
         self.at = found[1]
         self.state: ConnectionState | None = None
 
-    def statements(self, **more: Any) -> Statements:
+    def statements(self, **more: Any) -> StatementRunner:
         state, self.state = self.state, None
-        return Statements(
+        return StatementRunner(
             self.connection,
             is_late=bool,
-            result_bytes_max=1 << 20,
+            max_result_bytes=1 << 20,
             state=state,
             may_write=True,
             **more,
@@ -72,11 +72,11 @@ class Writer:
     def transactions(self) -> Iterator[list[dict[str, Any]]]:
         """Yield the changes of each transaction since the last call."""
         changes: list[dict[str, Any]] = []
-        for piece in change_log.after(self.connection, self.at, 1 << 40):
+        for piece in change_log.read_chunks_after(self.connection, self.at, 1 << 40):
             assert piece.position == self.at + 1
             self.at = piece.position
-            changes += told(piece.data)
-            if piece.ends:
+            changes += decode_changes(piece.data)
+            if piece.ends_transaction:
                 yield changes
                 changes = []
         assert not changes
@@ -177,7 +177,7 @@ def test_invalid_utf8_does_not_prevent_writes(writer: Writer) -> None:
 
 
 def test_an_earlier_reread_survives_exceeding_the_size_limit() -> None:
-    with closing(Writer(KEPT_BYTES_MIN)) as writer:
+    with closing(Writer(MIN_RETENTION_BYTES)) as writer:
         writer.request(
             "CREATE TABLE odd(a TEXT)",
             "CREATE TABLE large(a)",
@@ -190,7 +190,7 @@ def test_an_earlier_reread_survives_exceeding_the_size_limit() -> None:
 
 
 def test_a_statement_that_changes_too_much_names_its_tables() -> None:
-    with closing(Writer(KEPT_BYTES_MIN)) as writer:
+    with closing(Writer(MIN_RETENTION_BYTES)) as writer:
         writer.request("CREATE TABLE t(a)", "CREATE TABLE small(a)", "INSERT INTO small VALUES (1)")
         assert len(writer.changes()) == 3
         five = "(VALUES (1), (2), (3), (4), (5))"
@@ -202,31 +202,31 @@ def test_a_statement_that_changes_too_much_names_its_tables() -> None:
 
 
 def test_retention_is_limited_and_positions_keep_increasing() -> None:
-    with closing(Writer(KEPT_BYTES_MIN)) as writer:
+    with closing(Writer(MIN_RETENTION_BYTES)) as writer:
         writer.request("CREATE TABLE t(a)")
         for _ in range(30):
             writer.request("INSERT INTO t VALUES (zeroblob(100000))")
-        found = change_log.ends(writer.connection)
+        found = change_log.position_range(writer.connection)
         assert found is not None
         first, last = found
         assert last == writer.at + 31
         assert 9 <= last - first <= 11
-        switch(writer.connection, 0, newest=100)
-        assert change_log.ends(writer.connection) is None
-        switch(writer.connection, KEPT_BYTES_MIN, newest=101)
-        again = change_log.ends(writer.connection)
+        set_retention(writer.connection, 0, newest=100)
+        assert change_log.position_range(writer.connection) is None
+        set_retention(writer.connection, MIN_RETENTION_BYTES, newest=101)
+        again = change_log.position_range(writer.connection)
         assert again is not None
         assert again[0] == again[1] > last + 1
 
 
 def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: Writer) -> None:
     writer.request("CREATE TABLE t(a)")
-    before = change_log.ends(writer.connection)
+    before = change_log.position_range(writer.connection)
     machine = SqlMachine(0)
     # Older leaders write no entry metadata.
     for note, begins_anew in ((b"3.51.0", False), (b"", True)):
         machine.open(writer.connection, note)
-        after = change_log.ends(writer.connection)
+        after = change_log.position_range(writer.connection)
         assert before is not None
         assert after is not None
         assert (after[0] - 1 > before[1]) is begins_anew
@@ -234,13 +234,13 @@ def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: Writer
 
 def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(writer: Writer) -> None:
     """Without a preupdate hook, SQLite empties a whole table without visiting its rows."""
-    switch(writer.connection, 0, newest=8)
+    set_retention(writer.connection, 0, newest=8)
     writer.request("CREATE TABLE t(a)")
     for _ in range(2):
         writer.request("INSERT INTO t VALUES (1), (2)")
         writer.request("DELETE FROM t")
-    switch(writer.connection, KEPT_BYTES_MIN, newest=9)
-    (writer.at,) = set(change_log.ends(writer.connection) or ())
+    set_retention(writer.connection, MIN_RETENTION_BYTES, newest=9)
+    (writer.at,) = set(change_log.position_range(writer.connection) or ())
     writer.request("INSERT INTO t VALUES (1), (2)")
     writer.request("DELETE FROM t")
     assert [len(changes) for changes in writer.transactions()] == [2, 2]
@@ -298,7 +298,7 @@ def test_an_incremental_blob_write_is_recorded_with_its_row(writer: Writer) -> N
 @pytest.mark.parametrize(
     ("sql", "kept_bytes"),
     [
-        ("PRAGMA change_log = ON", change_log.KEPT_BYTES),
+        ("PRAGMA change_log = ON", change_log.DEFAULT_RETENTION_BYTES),
         ("pragma main.change_log('off');", 0),
         ("PRAGMA change_log=5000000", 5_000_000),
         ("PRAGMA change_log", None),
@@ -309,14 +309,14 @@ def test_an_incremental_blob_write_is_recorded_with_its_row(writer: Writer) -> N
     ],
 )
 def test_the_pragma_sets_the_retention(sql: str, kept_bytes: int | None) -> None:
-    assert wanted(sql) == kept_bytes
+    assert parse_retention_pragma(sql) == kept_bytes
 
 
 @pytest.mark.parametrize("value", ["1000", "maybe", "-1" * 30, "9" * 30])
 def test_a_wrong_limit_is_refused(value: str) -> None:
     if not value.startswith("-"):
         with pytest.raises(ValueError, match="ON, OFF"):
-            wanted(f"PRAGMA change_log = {value}")
+            parse_retention_pragma(f"PRAGMA change_log = {value}")
 
 
 SCHEMA = """

@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.errors import OutcomeUnknown, ServerStopped
 from dqlite_py.sql import feed
-from dqlite_py.sql.feed import Follower
+from dqlite_py.sql.feed import FeedReader
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute
@@ -30,20 +30,20 @@ def play_feed(folder: Path, scene: Callable[[SimCluster], Awaitable[None]]) -> N
     play(folder, with_log, kind=SqlCluster)
 
 
-async def following(member: SimReplica, since: str = "") -> Follower:
+async def following(member: SimReplica, since: str = "") -> FeedReader:
     """Return a feed reader that has already received its start position."""
     assert isinstance(member, SqlReplica)
-    follower = member.sql.feeds.follow(NAME, (), since)
+    follower = member.sql.feeds.open_reader(NAME, (), since)
     if not since:
         (start,) = await follower.read(None)
         assert not start.changes
     return follower
 
 
-async def told(follower: Follower) -> list[Any]:
+async def told(follower: FeedReader) -> list[Any]:
     """Wait for the next inserted rows, and return their values."""
     while not (events := await follower.read(None)):
-        await follower.news(60.0)
+        await follower.wait_for_change(60.0)
     return [change["new"]["a"] for event in events for change in event.changes or ()]
 
 
@@ -51,7 +51,7 @@ def test_writes_of_an_isolated_leader_are_never_delivered(tmp_path: Path) -> Non
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         readers = [await following(member) for member in (old, others_than(cluster, old)[0])]
-        since = readers[0].here().position
+        since = readers[0].heartbeat().position
         isolate(cluster, old)
         reading = asyncio.ensure_future(told(readers[0]))
         assert isinstance(
@@ -79,7 +79,7 @@ def test_nothing_is_lost_when_permissions_change_during_a_read(
         leader = leader_of(cluster)
         follower = await following(leader)
         await execute(leader, "INSERT INTO t VALUES (1)")
-        judge, judged = feed.require_read, 0
+        judge, judged = feed.require_read_permission, 0
 
         def changed(*arguments: Any) -> None:
             nonlocal judged
@@ -88,7 +88,7 @@ def test_nothing_is_lost_when_permissions_change_during_a_read(
                 raise AuthOldRevision
             judge(*arguments)
 
-        monkeypatch.setattr(feed, "require_read", changed)
+        monkeypatch.setattr(feed, "require_read_permission", changed)
         with pytest.raises(AuthOldRevision):
             await follower.read(None)
         assert await told(follower) == [1]

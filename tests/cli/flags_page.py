@@ -6,8 +6,8 @@ import argparse
 import sys
 from pathlib import Path
 
-from dqlite_py.config import SETTINGS, UNSERVED, Setting, Unserved, names_of
-from dqlite_py.config.etcd_flags import EVERY, ONCE_EXPERIMENTAL, WITHOUT_EFFECT
+from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, Setting, UnsupportedFlag, flag_aliases
+from dqlite_py.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS, IGNORED_GATES, KNOWN_GATES
 from dqlite_py.config.settings_file import SECTIONS
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "flags.md"
@@ -139,13 +139,13 @@ def page() -> str:
     lines = [HEAD.format(sections=sections), HONOURED]
     lines += [_honoured(one) for one in sorted(SETTINGS, key=lambda one: one.name)]
     lines.append(UNHONOURED)
-    others = [one for one in UNSERVED if one.name not in served]
+    others = [one for one in UNSUPPORTED_FLAGS if one.name not in served]
     lines += [_unhonoured(one) for one in sorted(others, key=lambda one: one.name)]
     lines.append(
         FEET.format(
-            gates=", ".join(f"`{name}`" for name in sorted(EVERY)),
+            gates=", ".join(f"`{name}`" for name in sorted(KNOWN_GATES)),
             ineffective="\n".join(
-                f"- `{name}`: {reason}" for name, (_, reason) in sorted(WITHOUT_EFFECT.items())
+                f"- `{name}`: {reason}" for name, (_, reason) in sorted(IGNORED_GATES.items())
             ),
         )
     )
@@ -153,7 +153,7 @@ def page() -> str:
 
 
 def _name(name: str) -> str:
-    older = f"<br>`--{names_of(name)[1]}`" if name in ONCE_EXPERIMENTAL else ""
+    older = f"<br>`--{flag_aliases(name)[1]}`" if name in FORMERLY_EXPERIMENTAL_FLAGS else ""
     return f"`--{name}`{older}"
 
 
@@ -164,7 +164,7 @@ def _value(value: object) -> str:
 
 
 def _honoured(setting: Setting) -> str:
-    text = setting.summary.replace("|", "\\|")
+    text = setting.help_text.replace("|", "\\|")
     if setting.name in OTHER_DEFAULTS:
         text += f" ({OTHER_DEFAULTS[setting.name]})"
     if setting.name in OWN:
@@ -172,8 +172,8 @@ def _honoured(setting: Setting) -> str:
     return f"| {_name(setting.name)} | {_value(setting.default)} | {text} |\n"
 
 
-def _unhonoured(flag: Unserved) -> str:
-    text = f"*refused*: {flag.reason}" if flag.refused else flag.reason
+def _unhonoured(flag: UnsupportedFlag) -> str:
+    text = f"*refused*: {flag.reason}" if flag.is_refused else flag.reason
     return f"| {_name(flag.name)} | {_value(flag.default)} | {text} |\n"
 
 

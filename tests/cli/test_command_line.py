@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.commands import COMMANDS
-from dqlite_py.cli.endpoints import Target, parse_endpoints, parse_member_id
+from dqlite_py.cli.endpoints import ServerTarget, parse_endpoints, parse_member_id
 from dqlite_py.cli.logs import LineFormatter
 from dqlite_py.cli.main import main
-from dqlite_py.cli.process import why_stopped
+from dqlite_py.cli.process import find_stop_reason
 from dqlite_py.errors import CorruptFile, DamagedTail, InvariantBroken, StartRefused
 from dqlite_py.journal import token_file
 from tests.kit.requirements import ROOT_USER
@@ -225,18 +225,22 @@ def test_a_generated_token_is_printed_alone(capsys) -> None:
 
 
 def test_endpoints_are_reduced_to_host_and_port() -> None:
-    assert parse_endpoints("http://a:1/, b:2") == [Target("a:1"), Target("b:2")]
+    assert parse_endpoints("http://a:1/, b:2") == [ServerTarget("a:1"), ServerTarget("b:2")]
     alone = parse_endpoints("10.0.0.1, http://a/, [::1]")
-    assert alone == [Target("10.0.0.1:2379"), Target("a:2379"), Target("[::1]:2379")]
+    assert alone == [
+        ServerTarget("10.0.0.1:2379"),
+        ServerTarget("a:2379"),
+        ServerTarget("[::1]:2379"),
+    ]
     assert parse_member_id("8e9e05c52164694d") == 0x8E9E05C52164694D
 
 
 def test_the_stop_reason_is_found_inside_groups_but_bugs_keep_their_traceback() -> None:
     refused = StartRefused(reason="x")
-    assert why_stopped(ExceptionGroup("", [ValueError(), refused])) is refused
-    assert isinstance(why_stopped(CorruptFile(path="p", detail="d")), CorruptFile)
-    assert why_stopped(InvariantBroken(detail="d")) is None
-    assert why_stopped(ValueError()) is None
+    assert find_stop_reason(ExceptionGroup("", [ValueError(), refused])) is refused
+    assert isinstance(find_stop_reason(CorruptFile(path="p", detail="d")), CorruptFile)
+    assert find_stop_reason(InvariantBroken(detail="d")) is None
+    assert find_stop_reason(ValueError()) is None
 
 
 def test_log_lines_stay_single_and_quote_values() -> None:

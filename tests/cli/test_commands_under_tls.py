@@ -12,7 +12,7 @@ import click
 import grpc
 import pytest
 
-from dqlite_py.cli.endpoints import ClientTls, Target, parse_endpoints
+from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, parse_endpoints
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2
 from tests.kit.pki import Authority, Pair
@@ -154,15 +154,15 @@ def test_an_unusable_file_is_named(ca: Authority, endpoint: str, capsys) -> None
 
 
 def test_the_scheme_selects_tls_or_else_the_flags_do() -> None:
-    tls = ClientTls(cacert="ca")
+    tls = ClientTlsOptions(cacert="ca")
     assert parse_endpoints("a:1,http://b:2,https://c:3", tls) == [
-        Target("a:1", tls),
-        Target("b:2"),
-        Target("c:3", tls),
+        ServerTarget("a:1", tls),
+        ServerTarget("b:2"),
+        ServerTarget("c:3", tls),
     ]
     assert parse_endpoints("a:1,unix:///run/x.sock") == [
-        Target("a:1"),
-        Target("/run/x.sock", is_unix=True),
+        ServerTarget("a:1"),
+        ServerTarget("/run/x.sock", is_unix=True),
     ]
     with pytest.raises(click.UsageError):
         parse_endpoints("")

@@ -5,8 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cluster.first_start import start_mode
-from dqlite_py.config import DEFAULT_PEER_URLS, SETTINGS, Endpoint, ServerConfig, load, variable
+from dqlite_py.cluster.first_start import choose_start_mode
+from dqlite_py.config import (
+    DEFAULT_PEER_URLS,
+    SETTINGS,
+    Endpoint,
+    ServerConfig,
+    env_variable_name,
+    load,
+)
 from dqlite_py.config.settings_file import read_config_file
 from dqlite_py.errors import InvalidSetting, StartRefused
 
@@ -78,7 +85,7 @@ def test_a_witness_accepts_new_addresses_of_the_other_members() -> None:
     config = load({"witness": "true", "name": "n3", "initial-cluster": everyone}, {}, {})
     assert dict(config.join.initial_cluster)["n1"] == ("http://h1:1",)
     with pytest.raises(StartRefused, match="a witness joins two servers"):
-        start_mode(False, config.join)  # it does not bootstrap a cluster with them either
+        choose_start_mode(False, config.join)  # it does not bootstrap a cluster with them either
 
 
 @pytest.mark.parametrize(
@@ -92,7 +99,7 @@ def test_a_witness_accepts_new_addresses_of_the_other_members() -> None:
 )
 def test_only_an_election_timeout_that_was_not_given_may_grow(flags, ticks, ticks_max) -> None:
     raft = load(flags, {}, {}).raft
-    assert (raft.election_ticks, raft.election_ticks_max) == (ticks, ticks_max)
+    assert (raft.election_ticks, raft.max_election_ticks) == (ticks, ticks_max)
     assert load({}, {}, flags).raft == raft
 
 
@@ -136,7 +143,7 @@ def test_the_settings_that_etcdctl_prints_make_a_member_listen_on_its_peer_url()
 def test_a_remote_joiner_advertises_its_source_address(
     listened: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dqlite_py.config.loading.address_towards", lambda _urls: "10.0.0.4")
+    monkeypatch.setattr("dqlite_py.config.loading.local_address_towards", lambda _urls: "10.0.0.4")
     line = {"name": "n4", "server": "http://10.0.0.1:2379", **listened}
     own = from_flags(**line, listen_client_urls="http://0.0.0.0:2379").member
     assert own.listen_peer_urls == ("http://0.0.0.0:2380",)
@@ -173,7 +180,7 @@ def test_a_restart_may_omit_the_join_settings(told: str, listened: str, tmp_path
 def test_a_member_starts_also_while_its_machine_has_no_network(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dqlite_py.config.loading.address_towards", lambda _urls: "")
+    monkeypatch.setattr("dqlite_py.config.loading.local_address_towards", lambda _urls: "")
     own = from_flags(name="n4", server="http://10.0.0.1:2379").member
     assert own.listen_peer_urls == ("http://0.0.0.0:2380",)
     assert own.advertise_peer_urls == DEFAULT_PEER_URLS
@@ -317,7 +324,7 @@ def test_ipv6_addresses_keep_their_brackets() -> None:
 def test_setting_names_are_unique_and_have_variables() -> None:
     names = [setting.name for setting in SETTINGS]
     assert len(set(names)) == len(names)
-    assert {variable(s.name) for s in SETTINGS} >= {
+    assert {env_variable_name(s.name) for s in SETTINGS} >= {
         "DQLITE_PY_LISTEN_CLIENT_URLS",
         "DQLITE_PY_TOKEN",
     }

@@ -41,7 +41,7 @@ def test_a_file_in_place_of_the_snapshot_directory_is_refused(tmp_path: Path) ->
         assert str(named) in refused.value.reason
         assert "directory" in refused.value.reason
     for fine in (tmp_path, tmp_path / "new" / "one", "s3://backups/edge"):
-        assert load(data | {"snapshot-dir": str(fine)}, {}, {}).snapshots.folder == str(fine)
+        assert load(data | {"snapshot-dir": str(fine)}, {}, {}).snapshots.directory == str(fine)
     load(data, {}, {})  # nothing is saved there
 
 
@@ -51,7 +51,7 @@ def test_a_file_in_place_of_the_snapshot_directory_does_not_block_a_restart(tmp_
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "identity.json").touch()
     flags = {"data-dir": str(tmp_path / "data"), "snapshot-dir": str(file)}
-    assert load(flags, {}, {}).snapshots.folder == str(file)
+    assert load(flags, {}, {}).snapshots.directory == str(file)
 
 
 def test_every_spelling_of_a_directory_resolves_to_one_path(tmp_path: Path, monkeypatch) -> None:
@@ -110,7 +110,7 @@ def test_a_hanging_disk_is_logged(tmp_path: Path, monkeypatch) -> None:
         lines.append(line)
         told.set()
 
-    monkeypatch.setattr(data_directory, "SILENT_S", 0.0)
+    monkeypatch.setattr(data_directory, "SLOW_DISK_WARNING_S", 0.0)
     monkeypatch.setattr(data_directory.log, "warning", warning)
     monkeypatch.setattr(os.path, "realpath", lambda path: told.wait(20.0) and looked_up(path))
     assert directory(tmp_path) == str(tmp_path)

@@ -9,7 +9,7 @@ import pytest
 from dqlite_py.config import Endpoint, SecurityConfig, ServerConfig, load
 from dqlite_py.config.parsing import CIPHER_SUITES
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.server.tls import without_effect
+from dqlite_py.server.tls import ineffective_setting_warnings
 
 
 def settings(**flags: object) -> ServerConfig:
@@ -47,8 +47,8 @@ def test_both_sides_are_read_by_etcds_names() -> None:
 
 
 def test_tls_settings_can_come_from_variables_and_files() -> None:
-    assert load({}, {"DQLITE_PY_AUTO_TLS": "true"}, {}).security.client.auto
-    assert load({}, {}, {"peer-auto-tls": True}).security.peer.auto
+    assert load({}, {"DQLITE_PY_AUTO_TLS": "true"}, {}).security.client.auto_tls
+    assert load({}, {}, {"peer-auto-tls": True}).security.peer.auto_tls
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_plaintext_urls_with_certificates_get_a_warning() -> None:
         client_cert_auth=True,
         listen_client_urls="https://127.0.0.1:1,http://127.0.0.1:2",
     )
-    lines = without_effect(
+    lines = ineffective_setting_warnings(
         config.security, config.member.listen_client_urls, config.member.listen_peer_urls
     )
     assert len(lines) == 3
@@ -130,7 +130,7 @@ def test_plaintext_urls_with_certificates_get_a_warning() -> None:
     assert lines[1].startswith("http://127.0.0.1:2: ")
     assert "ignoring key and cert files" in lines[1]
     assert "ignoring client cert auth" in lines[2]
-    assert without_effect(settings().security, ("http://h:1",), ("http://h:2",)) == []
+    assert ineffective_setting_warnings(settings().security, ("http://h:1",), ("http://h:2",)) == []
 
 
 @pytest.mark.parametrize(
@@ -145,11 +145,11 @@ def test_a_unix_url_names_a_file(url: str, path: str, secure: bool) -> None:
     endpoint = Endpoint.parse("listen-client-urls", url)
     assert (endpoint.path, endpoint.address, str(endpoint)) == (path, path, url)
     assert endpoint.is_unix
-    assert endpoint.secure is secure
+    assert endpoint.uses_tls is secure
 
 
 def test_an_https_url_is_secure() -> None:
     endpoint = Endpoint.parse("listen-client-urls", "https://[::1]:2379")
-    assert endpoint.secure
+    assert endpoint.uses_tls
     assert not endpoint.is_unix
     assert str(endpoint) == "https://[::1]:2379"

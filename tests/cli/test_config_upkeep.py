@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from dqlite_py.config import UpkeepConfig, load
+from dqlite_py.config import MaintenanceConfig, load
 from dqlite_py.errors import InvalidSetting
 
 
-def settings(**flags: object) -> UpkeepConfig:
-    return load({name.replace("_", "-"): value for name, value in flags.items()}, {}, {}).upkeep
+def settings(**flags: object) -> MaintenanceConfig:
+    return load(
+        {name.replace("_", "-"): value for name, value in flags.items()}, {}, {}
+    ).maintenance
 
 
 def test_automatic_maintenance_is_off_by_default() -> None:
-    assert settings() == UpkeepConfig()
+    assert settings() == MaintenanceConfig()
 
 
 @pytest.mark.parametrize(
@@ -32,7 +34,7 @@ def test_retention_is_parsed_according_to_the_mode(
     mode: str, retention: str, after_s: float, revisions: int
 ) -> None:
     found = settings(auto_compaction_mode=mode, auto_compaction_retention=retention)
-    assert (found.compact_after_s, found.compact_revisions) == (after_s, revisions)
+    assert (found.retention_s, found.retention_revisions) == (after_s, revisions)
 
 
 @pytest.mark.parametrize(
@@ -46,11 +48,11 @@ def test_an_invalid_retention_is_refused(mode: str, retention: str) -> None:
 
 def test_a_settings_file_may_hold_the_retention_as_a_number() -> None:
     found = load({}, {}, {"auto-compaction-mode": "revision", "auto-compaction-retention": 7})
-    assert found.upkeep.compact_revisions == 7
+    assert found.maintenance.retention_revisions == 7
 
 
 @pytest.mark.parametrize("prefix", ["", "experimental-"])
 def test_corruption_checks_accept_etcds_newer_and_older_flags(prefix: str) -> None:
     flags = {f"{prefix}corrupt-check-time": "1m", f"{prefix}initial-corrupt-check": "true"}
-    found = load(flags, {}, {}).upkeep
-    assert (found.compare_every_s, found.compares_at_start) == (60.0, True)
+    found = load(flags, {}, {}).maintenance
+    assert (found.corrupt_check_interval_s, found.initial_corrupt_check) == (60.0, True)

@@ -28,11 +28,11 @@ def test_the_demo_passes_and_leaves_nothing_behind(tmp_path) -> None:
 
 
 def test_a_slow_server_is_reported_with_its_log(tmp_path, monkeypatch) -> None:
-    (place,) = demo_cluster.make_places(tmp_path, ["n1"])
-    late = demo_cluster.Process(place, ["sh", "-c", "echo waiting for a disk; exec sleep 60"])
+    (place,) = demo_cluster.allocate_layouts(tmp_path, ["n1"])
+    late = demo_cluster.DemoServer(place, ["sh", "-c", "echo waiting for a disk; exec sleep 60"])
     late.start()
     try:
-        eventually(lambda: place.log.stat().st_size > 0, "it says something")
+        eventually(lambda: place.log_path.stat().st_size > 0, "it says something")
         monkeypatch.setattr(demo_cluster, "READY_TIMEOUT_S", 0.0)
         with pytest.raises(demo_cluster.DemoFailed, match=r"not ready .*\nwaiting for a disk"):
             late.wait_ready()

@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from dqlite_py.cli import demo_cluster
-from dqlite_py.cli.demo import Tour
-from dqlite_py.cli.demo_cluster import DemoCluster, DemoFailed, Place, make_places
+from dqlite_py.cli.demo import DemoTour
+from dqlite_py.cli.demo_cluster import DemoCluster, DemoFailed, ServerLayout, allocate_layouts
 from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD
 
@@ -21,14 +21,14 @@ pytestmark = [
 ]
 
 
-def launch_etcd(place: Place, places: Sequence[Place]) -> list[str]:
+def launch_etcd(place: ServerLayout, places: Sequence[ServerLayout]) -> list[str]:
     everyone = ",".join(f"{one.name}=http://127.0.0.1:{one.peer_port}" for one in places)
     return [
         etcd_binary("etcd"),
         f"--name={place.name}",
         f"--data-dir={place.directory / place.name}",
-        f"--listen-client-urls=http://{place.target}",
-        f"--advertise-client-urls=http://{place.target}",
+        f"--listen-client-urls=http://{place.client_address}",
+        f"--advertise-client-urls=http://{place.client_address}",
         f"--listen-peer-urls=http://127.0.0.1:{place.peer_port}",
         f"--initial-advertise-peer-urls=http://127.0.0.1:{place.peer_port}",
         f"--initial-cluster={everyone}",
@@ -38,9 +38,9 @@ def launch_etcd(place: Place, places: Sequence[Place]) -> list[str]:
 def test_the_tour_passes_on_the_real_etcd(tmp_path: Path, monkeypatch, capsys) -> None:
     monkeypatch.setattr(demo_cluster, "TOTAL_PUTS", 600)
     monkeypatch.setattr(demo_cluster, "KILL_AFTER_PUTS", 200)
-    cluster = DemoCluster(make_places(tmp_path, ("n1", "n2", "n3")), launch_etcd)
+    cluster = DemoCluster(allocate_layouts(tmp_path, ("n1", "n2", "n3")), launch_etcd)
     try:
-        Tour(cluster, Console(width=100), examines=False).run()
+        DemoTour(cluster, Console(width=100), checks_files=False).run()
     finally:
         cluster.stop_all()
         shutil.rmtree(tmp_path, ignore_errors=True)
@@ -50,10 +50,10 @@ def test_the_tour_passes_on_the_real_etcd(tmp_path: Path, monkeypatch, capsys) -
 
 
 def test_a_server_that_does_not_start_is_reported_with_its_log(tmp_path: Path) -> None:
-    def launch(place: Place, places: Sequence[Place]) -> list[str]:
+    def launch(place: ServerLayout, places: Sequence[ServerLayout]) -> list[str]:
         return ["/bin/sh", "-c", "echo no luck today; exit 3"]
 
-    cluster = DemoCluster(make_places(tmp_path, ("n1",)), launch)
+    cluster = DemoCluster(allocate_layouts(tmp_path, ("n1",)), launch)
     with pytest.raises(DemoFailed, match="no luck today"):
-        Tour(cluster, Console(quiet=True)).start_servers()
+        DemoTour(cluster, Console(quiet=True)).start_servers()
     assert cluster.running == []

@@ -9,16 +9,16 @@ import pytest
 import yaml
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options
-from dqlite_py.cli.server import ServerCommand, options
+from dqlite_py.cli.server import ServerCommand, build_options
 from dqlite_py.config import (
     SETTINGS,
-    UNSERVED,
+    UNSUPPORTED_FLAGS,
     ServerConfig,
+    flag_aliases,
     flag_names,
     load,
-    names_of,
 )
-from dqlite_py.config.etcd_flags import ONCE_EXPERIMENTAL
+from dqlite_py.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS
 from dqlite_py.config.settings_file import SECTIONS, read_config_file
 from dqlite_py.errors import InvalidSetting
 from tests.cli.flags_page import OTHER_DEFAULTS, OWN, PAGE, page
@@ -51,7 +51,7 @@ COMMAND_LINE_ONLY = {"config-file", "version", "help", "h"}
 
 
 def known() -> set[str]:
-    return {name for one in flag_names() for name in names_of(one)}
+    return {name for one in flag_names() for name in flag_aliases(one)}
 
 
 def from_flags(**flags: object) -> ServerConfig:
@@ -72,10 +72,10 @@ def test_every_flag_has_one_row() -> None:
         rows = [line for line in text.splitlines() if line.startswith(f"| `--{name}`")]
         assert len(rows) == 1, name
     served = {setting.name for setting in SETTINGS}
-    assert not served & {flag.name for flag in UNSERVED}
+    assert not served & {flag.name for flag in UNSUPPORTED_FLAGS}
     assert set(OTHER_DEFAULTS) <= served
     assert set(OWN) <= served
-    assert set(ONCE_EXPERIMENTAL) <= set(flag_names())
+    assert set(FORMERLY_EXPERIMENTAL_FLAGS) <= set(flag_names())
 
 
 @pytest.mark.requires(ETCD)
@@ -88,11 +88,11 @@ def test_no_flag_of_the_real_etcd_is_unknown() -> None:
 
 def test_no_flag_of_later_versions_is_unknown() -> None:
     assert set(NEWER.split()) - known() == set()
-    taken = {name.removeprefix("--") for option in options() for name in option.opts}
+    taken = {name.removeprefix("--") for option in build_options() for name in option.opts}
     assert taken >= known() | {"config-file", "version"}
 
 
-@pytest.mark.parametrize("flag", UNSERVED, ids=lambda flag: flag.name)
+@pytest.mark.parametrize("flag", UNSUPPORTED_FLAGS, ids=lambda flag: flag.name)
 def test_a_flag_without_effect_warns_unless_it_has_etcds_default(flag) -> None:
     assert not from_flags(**{flag.name: flag.default}).notices
     others = (True, False, "7", "7s", "array", "proxy", "exit", "gone", "x")
@@ -105,8 +105,8 @@ def test_a_flag_without_effect_warns_unless_it_has_etcds_default(flag) -> None:
             break
     else:
         pytest.fail("no other value is taken")
-    for name in names_of(flag.name):
-        if flag.refused:
+    for name in flag_aliases(flag.name):
+        if flag.is_refused:
             with pytest.raises(InvalidSetting) as refused:
                 from_flags(**{name: other})
             assert (refused.value.setting, refused.value.reason) == (flag.name, flag.reason)
@@ -133,7 +133,7 @@ def test_etcds_variables_work_and_warn_when_overridden() -> None:
     }
     config = load({"heartbeat-interval": "60"}, environ, {})
     assert config.member.name == "variable"
-    assert config.serving.progress_interval_s == 5.0
+    assert config.serving.watch_progress_interval_s == 5.0
     assert config.raft.heartbeat_interval_ms == 60
     told = notices(config)
     assert set(told) == {"ETCD_MAX_WALS", "ETCD_PORT", "ETCD_HEARTBEAT_INTERVAL"}
@@ -143,7 +143,7 @@ def test_etcds_variables_work_and_warn_when_overridden() -> None:
 def test_the_newer_name_wins() -> None:
     both = {"watch-progress-notify-interval": "7s"}
     config = load({**both, "experimental-watch-progress-notify-interval": "5s"}, {}, {})
-    assert config.serving.progress_interval_s == 7.0
+    assert config.serving.watch_progress_interval_s == 7.0
 
 
 CONFIG_FILE = """
@@ -194,13 +194,13 @@ def test_an_etcd_settings_file_is_read(tmp_path: Path) -> None:
     config = load({"name": "flag"}, {}, read_config_file(str(path)))
     assert config.member.name == "member1"
     assert (config.raft.heartbeat_interval_ms, config.raft.snapshot_count) == (50, 5000)
-    assert config.serving.origins == ("https://one.example", "https://two.example")
+    assert config.serving.cors_origins == ("https://one.example", "https://two.example")
     assert config.serving.ping_min_interval_s == 10.0
     assert (config.security.client.cert_file, config.security.peer.key_file) == ("c", "pk")
     assert config.security.peer.allowed_names == ("peer",)
     assert len(config.security.ciphers) == 2
-    assert config.observing.log_level == "warning"
-    assert config.observing.log_outputs == ("stderr", "/tmp/etcd.log")
+    assert config.observability.log_level == "warning"
+    assert config.observability.log_outputs == ("stderr", "/tmp/etcd.log")
     assert config.join.initial_cluster == (("member1", ("https://127.0.0.1:12380",)),)
     assert set(notices(config)) == {"--name", "--max-wals", "--enable-v2"}
 
@@ -268,12 +268,14 @@ def test_feature_gates() -> None:
     assert [notice.reason for notice in config.notices] == [
         "LeaseCheckpoint: a new leader grants every lease its whole time again"
     ]
-    assert config.upkeep.compares_at_start
+    assert config.maintenance.initial_corrupt_check
     assert not from_flags(feature_gates="TxnModeWriteWithSharedBuffer=true").notices
-    assert from_flags(feature_gates="AllAlpha=true").upkeep.compares_at_start
-    assert load({}, {}, {"feature-gates": {"InitialCorruptCheck": True}}).upkeep.compares_at_start
+    assert from_flags(feature_gates="AllAlpha=true").maintenance.initial_corrupt_check
+    assert load(
+        {}, {}, {"feature-gates": {"InitialCorruptCheck": True}}
+    ).maintenance.initial_corrupt_check
     but_one = "AllAlpha=true,InitialCorruptCheck=false"
-    assert not from_flags(feature_gates=but_one).upkeep.compares_at_start
+    assert not from_flags(feature_gates=but_one).maintenance.initial_corrupt_check
     with pytest.raises(InvalidSetting, match="unrecognized feature gate: Nope"):
         from_flags(feature_gates="Nope=true")
     with pytest.raises(InvalidSetting, match="missing bool value"):
@@ -316,7 +318,7 @@ def test_an_invalid_etcd_setting_is_refused_by_its_name(setting: str, value: obj
 def test_an_unknown_flag_gets_the_closest_suggestion(argument: str, meant: str | None) -> None:
     from click import Context, UsageError
 
-    command = ServerCommand("server", params=options())
+    command = ServerCommand("server", params=build_options())
     with pytest.raises(UsageError) as refused:
         command.parse_args(Context(command), [argument])
     hint = f"Did you mean '{meant}'?" if meant else "No such option '--nothing-like-it'."

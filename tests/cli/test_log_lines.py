@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.logs import WAITING_MAX_BYTES, LineFormatter, LineHandler
+from dqlite_py.cli.logs import MAX_QUEUED_BYTES, LineFormatter, NonBlockingLogHandler
 from tests.kit.processes import eventually
 
 LINE = "x" * 100
@@ -29,7 +29,7 @@ def pipe() -> Iterator[tuple[int, int]]:
             os.close(end)
 
 
-def logger(handler: LineHandler) -> logging.Logger:
+def logger(handler: NonBlockingLogHandler) -> logging.Logger:
     handler.setFormatter(LineFormatter())
     own = logging.Logger("test")
     own.addHandler(handler)
@@ -47,15 +47,15 @@ def read_all(descriptor: int, into: list[bytes]) -> threading.Thread:
 
 
 def test_a_stalled_reader_blocks_nothing_and_gets_the_dropped_count(pipe) -> None:
-    handler = LineHandler(pipe[1])
+    handler = NonBlockingLogHandler(pipe[1])
     log = logger(handler)
-    count = 3 * WAITING_MAX_BYTES // len(LINE)
+    count = 3 * MAX_QUEUED_BYTES // len(LINE)
     for number in range(count):
         log.info("%s %d", LINE, number)
-    assert handler.is_behind
+    assert handler.has_backlog
     read: list[bytes] = []
     reading = read_all(pipe[0], read)
-    eventually(lambda: not handler.is_behind, "all is taken")
+    eventually(lambda: not handler.has_backlog, "all is taken")
     log.info("last")
     os.close(pipe[1])
     reading.join()
@@ -69,14 +69,14 @@ def test_a_stalled_reader_blocks_nothing_and_gets_the_dropped_count(pipe) -> Non
 
 
 def test_a_closed_pipe_raises_no_error_in_the_caller(pipe) -> None:
-    log = logger(LineHandler(pipe[1]))
+    log = logger(NonBlockingLogHandler(pipe[1]))
     os.close(pipe[0])
     for _ in range(3):
         log.info(LINE)
 
 
 def test_a_line_longer_than_the_pipe_buffer_stays_in_order(pipe) -> None:
-    handler = LineHandler(pipe[1])
+    handler = NonBlockingLogHandler(pipe[1])
     log = logger(handler)
     read: list[bytes] = []
     reading = read_all(pipe[0], read)
@@ -91,34 +91,34 @@ def test_a_line_longer_than_the_pipe_buffer_stays_in_order(pipe) -> None:
 
 def test_a_full_disk_only_drops_lines() -> None:
     with open("/dev/full", "wb", buffering=0) as full:
-        log = logger(LineHandler(full.fileno()))
+        log = logger(NonBlockingLogHandler(full.fileno()))
         for _ in range(3):
             log.info(LINE)
 
 
 def test_an_unread_terminal_blocks_nothing() -> None:
     ours, theirs = pty.openpty()
-    handler = LineHandler(theirs)
+    handler = NonBlockingLogHandler(theirs)
     log = logger(handler)
     for _ in range(2000):
         log.info(LINE)
-    assert handler.is_behind
+    assert handler.has_backlog
     os.close(ours)  # unblocks the writing thread
-    eventually(lambda: not handler.is_behind, "nothing waits for a terminal that is gone")
+    eventually(lambda: not handler.has_backlog, "nothing waits for a terminal that is gone")
     os.close(theirs)
 
 
 def test_a_faulty_log_call_still_gives_a_line(tmp_path: Path) -> None:
     path = tmp_path / "log"
     with path.open("ab") as file:
-        logger(LineHandler(file.fileno())).info("%d of %d", 1)
+        logger(NonBlockingLogHandler(file.fileno())).info("%d of %d", 1)
     assert "%d of %d" in path.read_text()
 
 
 def test_a_named_pipe_without_a_reader_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "log")
     with pytest.raises(OSError, match="No such device"):
-        LineHandler(path=str(tmp_path / "log"))
+        NonBlockingLogHandler(path=str(tmp_path / "log"))
 
 
 def test_a_forked_process_logs_although_its_parent_had_a_backlog(pipe, tmp_path: Path) -> None:

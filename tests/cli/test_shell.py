@@ -24,10 +24,10 @@ from prompt_toolkit.document import Document
 
 from dqlite_py.cli import sql_import
 from dqlite_py.cli.main import main
-from dqlite_py.cli.sql_dots import DOTS
-from dqlite_py.cli.sql_files import AT_ONCE_BYTES
-from dqlite_py.cli.sql_prompt import Words
-from dqlite_py.cli.sql_script import whole
+from dqlite_py.cli.sql_dots import DOT_COMMANDS
+from dqlite_py.cli.sql_files import MAX_SINGLE_REQUEST_BYTES
+from dqlite_py.cli.sql_prompt import SqlCompleter
+from dqlite_py.cli.sql_script import split_input
 from dqlite_py.client import Connection
 from tests.kit.fake_sql import FakeSql
 from tests.kit.requirements import program
@@ -214,7 +214,7 @@ def test_a_long_file_is_streamed_and_applied_atomically(
     service: FakeSql, database: str, tmp_path: Path, decides: bool
 ) -> None:
     rows = [f"INSERT INTO drink(name) VALUES('{'x' * 1000} {n}');\n" for n in range(400)]
-    assert sum(map(len, rows)) > AT_ONCE_BYTES
+    assert sum(map(len, rows)) > MAX_SINGLE_REQUEST_BYTES
     path = tmp_path / "long.sql"
     around = ("BEGIN;\n", "COMMIT;\n") if decides else ("", "")
     count = ("-csv", "-c", "SELECT count(*) FROM drink")
@@ -232,7 +232,7 @@ def test_a_long_text_with_semicolons_is_read_quickly() -> None:
     page = ["let a = 'x;'';\n", "/* it;\n", '-- "b" [c];\n'] * 50_000
     texts = ["INSERT INTO page VALUES ('", *(one.replace("'", "''") for one in page), "');\n"]
     script = [*texts, "SELECT 1 -- it's;\n", ", 'a;b';\n", "SELECT [x;\n", "], 2;\n"]
-    found = list(whole("".join(script).splitlines(keepends=True)))
+    found = list(split_input("".join(script).splitlines(keepends=True)))
     assert [number for number, _ in found] == [1, 150_002, 150_004]
     assert "".join(text for _, text in found) == "".join(script)
 
@@ -474,7 +474,7 @@ def test_lines_that_lack_cells_are_counted(service: FakeSql, database: str, tmp_
 def test_an_unclosed_quote_is_refused_before_the_file_fills_memory(
     service: FakeSql, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql_import, "CELL_MAX", 1000)
+    monkeypatch.setattr(sql_import, "MAX_CELL_CHARACTERS", 1000)
     path = tmp_path / "open.csv"
     path.write_text('id,name\n1,"ale\n' + "2,gin\n" * 1000)
     refused = sql(service, database, "-c", f".import {path} fresh")
@@ -527,7 +527,7 @@ def test_an_interrupted_import_reports_its_row_count(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Connection, "executemany", interrupted)
-    monkeypatch.setattr("dqlite_py.cli.sql_files.IMPORTED_ROWS", 2)
+    monkeypatch.setattr("dqlite_py.cli.sql_files.IMPORT_BATCH_ROWS", 2)
     path = tmp_path / "long.csv"
     path.write_text("id,name\n" + "".join(f"{n},gin {n}\n" for n in range(5, 10)))
     printed = sql(service, database, "-c", f".import {path} drink")
@@ -669,7 +669,7 @@ def read_until(terminal: int, text: str | None) -> str:
 
 
 def test_completion_depends_on_the_position() -> None:
-    words = Words(DOTS, lambda: ["drink", "drinker"])
+    words = SqlCompleter(DOT_COMMANDS, lambda: ["drink", "drinker"])
 
     def completed(text: str) -> list[str]:
         return [one.text for one in words.get_completions(Document(text), CompleteEvent())]

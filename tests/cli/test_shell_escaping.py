@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.main import main
-from dqlite_py.cli.sql_output import MODES
+from dqlite_py.cli.sql_output import OUTPUT_MODES
 from tests.cli.test_shell import arguments_for, sql
 from tests.kit.fake_sql import FakeSql
 
@@ -46,7 +46,7 @@ def service() -> Iterator[FakeSql]:
     [
         *([command] for command in (".tables", ".schema", ".explain SELECT * FROM v")),
         ["DELETE FROM v"],  # the error names the table
-        *(["-m", mode, "SELECT * FROM v"] for mode in MODES),
+        *(["-m", mode, "SELECT * FROM v"] for mode in OUTPUT_MODES),
         ["-csv", "-header", "SELECT * FROM v"],
     ],
     ids=" ".join,

@@ -12,8 +12,8 @@ from contextlib import closing
 import pytest
 
 from dqlite_py import inserts, sqltext
-from dqlite_py.cli.sql_batches import batched
-from dqlite_py.cli.sql_script import whole
+from dqlite_py.cli.sql_batches import batch_writes
+from dqlite_py.cli.sql_script import split_input
 from tests.cli.test_shell import arguments_for, sql
 from tests.kit.fake_sql import FakeSql
 from tests.kit.processes import eventually
@@ -77,9 +77,9 @@ def test_lines_are_split_where_sqlite_ends_statements(seed: int) -> None:
     chance = random.Random(seed)
     for _ in range(1500):
         script = "".join(chance.choices(FRAGMENTS, k=chance.randrange(25)))
-        texts = [text for _, text in whole(script.splitlines(keepends=True))]
+        texts = [text for _, text in split_input(script.splitlines(keepends=True))]
         words = [[token.group().strip() for token in sqltext.tokens(text)] for text in texts]
-        expected = [sqltext.tokens(part) for part in sqltext.split(script)]
+        expected = [sqltext.tokens(part) for part in sqltext.split_statements(script)]
         assert words == [[token.group().strip() for token in part] for part in expected], script
         assert all(map(sqlite3.complete_statement, texts[:-1])), script
 
@@ -121,7 +121,7 @@ def test_a_pipe_has_the_effect_of_its_single_statements(service: FakeSql, seed: 
 
 @pytest.mark.parametrize("statement", ORDER_DEPENDENT)
 def test_inserts_that_depend_on_earlier_ones_are_not_merged(statement: str) -> None:
-    assert list(inserts.merged([statement] * 3)) == [statement] * 3
+    assert list(inserts.merge_inserts([statement] * 3)) == [statement] * 3
 
 
 def test_writes_to_several_tables_share_requests(service: FakeSql) -> None:
@@ -150,7 +150,7 @@ def test_each_character_is_scanned_a_few_times(form: str, monkeypatch: pytest.Mo
     for name in ("BEFORE_SEMICOLON", "_THROUGH_SEMICOLON"):
         monkeypatch.setattr(sqltext, name, Counting(getattr(sqltext, name)))
     lines = FORMS[form](3000)
-    assert len(list(batched(whole(lines)))) <= 4, "few round trips"
+    assert len(list(batch_writes(split_input(lines)))) <= 4, "few round trips"
     assert 0 < scanned <= 2 * sum(map(len, lines))
 
 

@@ -26,7 +26,7 @@ DAY_S = 86_400
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the wait for transient problems, because the fake servers never change."""
-    monkeypatch.setattr("dqlite_py.cli.status.PATIENCE_S", 0.3)
+    monkeypatch.setattr("dqlite_py.cli.status.TRANSIENT_GRACE_S", 0.3)
 
 
 def status(capsys: Any, endpoints: str, *flags: str) -> tuple[int, str, list[str]]:

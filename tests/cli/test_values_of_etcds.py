@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.config import ServerConfig, flag_names, load, variable
+from dqlite_py.config import ServerConfig, env_variable_name, flag_names, load
 from dqlite_py.config.settings_file import read_config_file
 from dqlite_py.errors import InvalidSetting
 
@@ -25,7 +25,7 @@ def given(flags: str) -> dict[str, str]:
 
 
 def as_variables(flags: str) -> dict[str, str]:
-    return {variable(name, ETCD): value for name, value in given(flags).items()}
+    return {env_variable_name(name, ETCD): value for name, value in given(flags).items()}
 
 
 def warned(config: ServerConfig) -> set[str]:
@@ -124,7 +124,7 @@ def test_a_command_line_for_etcd_is_accepted(flags: str, notes: set[str]) -> Non
     config = load(given(flags), {}, {})
     assert warned(config) == notes
     assert config.member.name in {"node", "s1"}
-    assert config.upkeep.compares_at_start is (config.member.name == "node")
+    assert config.maintenance.initial_corrupt_check is (config.member.name == "node")
 
 
 def test_variables_for_etcd_are_accepted() -> None:
@@ -138,7 +138,9 @@ def test_variables_for_etcd_are_accepted() -> None:
 def test_an_empty_variable_counts_as_unset() -> None:
     names = [name for name in flag_names() if name != "listen-metrics-urls"]
     for prefix in (ETCD, "DQLITE_PY_"):
-        assert load({}, {variable(name, prefix): "" for name in names}, {}) == load({}, {}, {})
+        assert load({}, {env_variable_name(name, prefix): "" for name in names}, {}) == load(
+            {}, {}, {}
+        )
     both = {"DQLITE_PY_NAME": "", "ETCD_NAME": "second"}
     assert load({}, both, {}).member.name == "second"
     # etcd has no such port without the variable, and none with an empty one.

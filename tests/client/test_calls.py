@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 from dqlite_py import client
-from dqlite_py.client.calls import CallWire
-from dqlite_py.client.lines import BlockingLine, Line
-from dqlite_py.client.wire import EXECUTE, READ, CallFailed, finish
+from dqlite_py.client.calls import GrpcTransport
+from dqlite_py.client.lines import BlockingSocket, ClientSocket
+from dqlite_py.client.wire import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
 from dqlite_py.errors import ClusterIdMismatch, to_wire
-from dqlite_py.http.grpc.client import Exchange
-from dqlite_py.http.grpc.messages import framed
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.client import GrpcClientConnection
+from dqlite_py.http.grpc.messages import frame_message
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.h2 import frames
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.pb import sql_pb2
@@ -58,7 +58,7 @@ class ScriptedLine:
     async def drain(self) -> None:
         pass
 
-    def hang_up(self) -> None:
+    def shutdown(self) -> None:
         pass
 
     def close(self) -> None:
@@ -66,18 +66,18 @@ class ScriptedLine:
 
 
 def ask(line: ScriptedLine, request: sql_pb2.ExecuteRequest, timeout_s: float) -> object:
-    async def dial(_address: str, _timeout_s: float, *, plain: bool = False) -> Line:
+    async def dial(_address: str, _timeout_s: float, *, plain: bool = False) -> ClientSocket:
         del plain
         return line
 
-    wire = CallWire("server", dial, secure=False)
-    return finish(wire.ask(EXECUTE, request, (), timeout_s))
+    wire = GrpcTransport("server", dial, secure=False)
+    return run_blocking(wire.call_unary(EXECUTE_RPC, request, (), timeout_s))
 
 
 def test_a_request_blocked_by_flow_control_times_out() -> None:
     request = sql_pb2.ExecuteRequest(database="x" * 2 * frames.DEFAULT_WINDOW_BYTES)
     with pytest.raises(CallFailed) as caught:
-        ask(ScriptedLine(frames.settings([])), request, 0.05)
+        ask(ScriptedLine(frames.encode_settings([])), request, 0.05)
     assert caught.value.code == "DEADLINE_EXCEEDED"
 
 
@@ -85,15 +85,21 @@ def test_a_response_is_used_although_the_connection_breaks_after_it() -> None:
     encoder = HeaderEncoder()
     answer = sql_pb2.ExecuteResponse(version=7)
     heads, trailers = (
-        frames.frame(frames.HEADERS, flags | frames.END_HEADERS, 1, encoder.encode([(name, value)]))
+        frames.encode_frame(
+            frames.HEADERS, flags | frames.END_HEADERS, 1, encoder.encode([(name, value)])
+        )
         for flags, name, value in (
             (0, b":status", b"200"),
             (frames.END_STREAM, b"grpc-status", b"0"),
         )
     )
-    body = frames.frame(frames.DATA, 0, 1, framed(answer.SerializeToString(), gzip=False))
-    asked = frames.ping(b"12345678", acknowledges=False)
-    line = ScriptedLine(frames.settings([]), heads + body + asked, asked + trailers, writes=3)
+    body = frames.encode_frame(
+        frames.DATA, 0, 1, frame_message(answer.SerializeToString(), gzip=False)
+    )
+    asked = frames.encode_ping(b"12345678", acknowledges=False)
+    line = ScriptedLine(
+        frames.encode_settings([]), heads + body + asked, asked + trailers, writes=3
+    )
     assert ask(line, sql_pb2.ExecuteRequest(), 5.0) == answer
 
 
@@ -229,64 +235,73 @@ def answered(stream_id: int, message: bytes, *, status: bytes = b"0") -> bytes:
     """Return the frames of a complete response, as a server sends them."""
     encoder = HeaderEncoder()
     heads, trailers = (
-        frames.frame(frames.HEADERS, flags | frames.END_HEADERS, stream_id, encoder.encode([field]))
+        frames.encode_frame(
+            frames.HEADERS, flags | frames.END_HEADERS, stream_id, encoder.encode([field])
+        )
         for flags, field in (
             (0, (b":status", b"200")),
             (frames.END_STREAM, (b"grpc-status", status)),
         )
     )
-    return heads + frames.frame(frames.DATA, 0, stream_id, message) + trailers
+    return heads + frames.encode_frame(frames.DATA, 0, stream_id, message) + trailers
 
 
 def test_responses_in_one_read_and_in_several_are_decoded_alike() -> None:
     answer = sql_pb2.ExecuteResponse(version=7)
-    body = framed(answer.SerializeToString(), gzip=False)
-    exchange = Exchange("server", secure=False)
-    exchange.feed(frames.settings([]))
+    body = frame_message(answer.SerializeToString(), gzip=False)
+    exchange = GrpcClientConnection("server", secure=False)
+    exchange.feed(frames.encode_settings([]))
     for number, cut in enumerate((0, 0, 20, 0, 9, 0)):
-        exchange.begin("/a", ())
+        exchange.start_call("/a", ())
         exchange.send(b"", last=True)
         data = answered(2 * number + 1, body)
         for piece in filter(None, (data[:cut], data[cut:])):
             exchange.feed(piece)
-        exchange.check()
-        assert (exchange.ended, exchange.usable) == (True, True)
+        exchange.raise_for_status()
+        assert (exchange.call_ended, exchange.is_reusable) == (True, True)
         assert [*exchange.messages] == [answer.SerializeToString()]
-    exchange.begin("/a", ())
+    exchange.start_call("/a", ())
     exchange.feed(answered(13, b"", status=b"5"))
-    with pytest.raises(Refused) as caught:
-        exchange.check()
+    with pytest.raises(GrpcError) as caught:
+        exchange.raise_for_status()
     assert caught.value.code.name == "NOT_FOUND"
-    exchange.begin("/a", ())
+    exchange.start_call("/a", ())
     exchange.feed(answered(13, body))  # a late response to the previous call is ignored
-    assert not (exchange.ended or exchange.messages)
+    assert not (exchange.call_ended or exchange.messages)
     exchange.feed(answered(15, body + body))
     assert [*exchange.messages] == [answer.SerializeToString()] * 2
 
 
 def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
     answer = sql_pb2.QueryResponse(version=7).SerializeToString()
-    exchange, served = Exchange("server", secure=False), Exchange("server", secure=False)
+    exchange, served = (
+        GrpcClientConnection("server", secure=False),
+        GrpcClientConnection("server", secure=False),
+    )
     for one in (exchange, served):
-        one.feed(frames.settings([]))
-        one.begin("/a", ())
+        one.feed(frames.encode_settings([]))
+        one.start_call("/a", ())
         one.send(b"first", last=True)
-        one.feed(answered(1, framed(answer, gzip=False)))
-        one.check()
-        one.take()
-    served.begin("/a", ())
+        one.feed(answered(1, frame_message(answer, gzip=False)))
+        one.raise_for_status()
+        one.data_to_send()
+    served.start_call("/a", ())
     served.send(b"second", last=True)
-    assert exchange.repeat("/a", (), b"second") == served.take()
-    assert exchange.repeated(answered(3, framed(answer, gzip=False))) == answer
-    assert not exchange.repeat("/b", (), b"")
-    assert not exchange.repeat("/a", (("token", "t"),), b"")
-    assert not exchange.repeat("/a", (), b"x" * frames.DEFAULT_FRAME_BYTES), "it needs two frames"
-    assert exchange.repeat("/a", (), b"third")
-    whole = answered(5, framed(answer, gzip=False))
-    assert exchange.repeated(whole[:20]) is None
+    assert exchange.encode_repeated_call("/a", (), b"second") == served.data_to_send()
+    assert (
+        exchange.decode_repeated_response(answered(3, frame_message(answer, gzip=False))) == answer
+    )
+    assert not exchange.encode_repeated_call("/b", (), b"")
+    assert not exchange.encode_repeated_call("/a", (("token", "t"),), b"")
+    assert not exchange.encode_repeated_call("/a", (), b"x" * frames.DEFAULT_FRAME_BYTES), (
+        "it needs two frames"
+    )
+    assert exchange.encode_repeated_call("/a", (), b"third")
+    whole = answered(5, frame_message(answer, gzip=False))
+    assert exchange.decode_repeated_response(whole[:20]) is None
     for piece in (whole[:20], whole[20:]):
         exchange.feed(piece)
-    exchange.check()
+    exchange.raise_for_status()
     assert [*exchange.messages] == [answer]
 
 
@@ -314,19 +329,23 @@ def test_a_cached_query_fails_over_when_its_server_is_gone(own: Own) -> None:
 
 
 def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
-    answer = answered(1, framed(sql_pb2.QueryResponse(version=7).SerializeToString(), gzip=False))
-    line = ScriptedLine(frames.settings([]), answer)
+    answer = answered(
+        1, frame_message(sql_pb2.QueryResponse(version=7).SerializeToString(), gzip=False)
+    )
+    line = ScriptedLine(frames.encode_settings([]), answer)
 
-    async def dial(_address: str, _timeout_s: float, *, plain: bool = False) -> Line:
+    async def dial(_address: str, _timeout_s: float, *, plain: bool = False) -> ClientSocket:
         del plain
         return line
 
-    wire, request = CallWire("server", dial, secure=False), sql_pb2.QueryRequest()
-    assert finish(wire.ask(READ, request, (), 5.0)).version == 7
+    wire, request = GrpcTransport("server", dial, secure=False), sql_pb2.QueryRequest()
+    assert run_blocking(wire.call_unary(READ_RPC, request, (), 5.0)).version == 7
     with pytest.raises(CallFailed, match="no sign of life") as caught:
-        finish(wire.again(READ, request.SerializeToString(), ()))
+        run_blocking(wire.repeat_unary(READ_RPC, request.SerializeToString(), ()))
     assert caught.value.code == "UNAVAILABLE"
-    assert finish(wire.again(READ, request.SerializeToString(), ())) is None, "it has no connection"
+    assert run_blocking(wire.repeat_unary(READ_RPC, request.SerializeToString(), ())) is None, (
+        "it has no connection"
+    )
 
 
 class GreenSocket(socket.socket):
@@ -349,7 +368,7 @@ class GreenSocket(socket.socket):
 def test_a_gevent_socket_gets_its_timeout_through_settimeout() -> None:
     ours, theirs = socket.socketpair()
     with theirs:
-        line = BlockingLine(GreenSocket(fileno=ours.detach()))
+        line = BlockingSocket(GreenSocket(fileno=ours.detach()))
         with pytest.raises(TimeoutError):
-            finish(line.read(7))
+            run_blocking(line.read(7))
         line.close()

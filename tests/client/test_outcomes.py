@@ -235,7 +235,7 @@ def test_a_transaction_continues_under_a_leader_of_another_version(
     connection, fake = table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     assert count(connection) == 1
-    monkeypatch.setattr(values, "result", partial(values.result, packs_rows=True))
+    monkeypatch.setattr(values, "encode_result", partial(values.encode_result, packs_rows=True))
     fake.fail_next("Transact.execute")
     connection.execute("INSERT INTO t VALUES (2)")
     assert count(connection) == 2
@@ -259,7 +259,7 @@ def test_a_replay_fails_if_a_statement_sees_different_data(own: Own, seen: str) 
 def test_a_transaction_too_large_to_replay_is_lost(
     own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transaction, "KEPT_MAX_BYTES", 300)
+    monkeypatch.setattr(transaction, "MAX_REPLAY_BYTES", 300)
     connection, fake = table(own), own[1]
     connection.execute("CREATE TABLE text (a)")
     for size, kept in ((10, True), (400, False)):
@@ -364,8 +364,8 @@ def test_executemany_is_one_request_unless_it_is_large(own: Own) -> None:
 def test_many_small_parameter_sets_respect_the_request_limit(
     monkeypatch: pytest.MonkeyPatch, run: tuple[Any, ...]
 ) -> None:
-    monkeypatch.setattr(session, "REQUEST_MAX_BYTES", 10_000)
-    pieces = list(session._pieces("INSERT INTO t VALUES (?)", [run] * 6000))
+    monkeypatch.setattr(session, "MAX_REQUEST_BYTES", 10_000)
+    pieces = list(session._chunk_parameters("INSERT INTO t VALUES (?)", [run] * 6000))
     assert sum(len(piece.parameters) for piece in pieces) == 6000
     assert max(piece.ByteSize() for piece in pieces) < 10_100
 
@@ -527,7 +527,7 @@ def test_a_callback_cannot_reenter_its_connection(service: FakeSql) -> None:
 def test_a_failed_commit_that_cannot_be_replayed_requires_a_rollback(
     own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transaction, "KEPT_MAX", 0)
+    monkeypatch.setattr(transaction, "MAX_REPLAY_REQUESTS", 0)
     connection = table(own, foreign_keys=True)
     connection.execute("CREATE TABLE late (a REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
     connection.execute("INSERT INTO late VALUES (5)")

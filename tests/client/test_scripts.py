@@ -159,9 +159,9 @@ def calls_of(function: Callable[[], Any]) -> int:
 def test_a_long_statement_is_classified_without_a_step_per_token() -> None:
     rows = ",".join(f"(:p{row}, ':no)', \"@no(\" /* $no) */, a$no)" for row in range(5000))
     sql = f"WITH v(a) AS (VALUES {rows}) INSERT INTO t SELECT * FROM v"
-    assert sqltext.verb(sql) == "INSERT"
+    assert sqltext.statement_verb(sql) == "INSERT"
     assert statements.parameter_names(sql) == tuple(f"p{row}" for row in range(5000))
-    assert calls_of(lambda: (sqltext.verb(sql), statements.parameter_names(sql))) < 500
+    assert calls_of(lambda: (sqltext.statement_verb(sql), statements.parameter_names(sql))) < 500
 
 
 def test_a_wide_row_becomes_a_dict_in_linear_time(connection: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py import client, connect
-from dqlite_py.client.session import Transaction
+from dqlite_py.client.session import ClientTransaction
 from tests.kit.fake_sql import FakeSql
 
 
@@ -14,8 +14,8 @@ def test_a_conflict_is_raised_again_after_its_rollback_was_interrupted(
 ) -> None:
     """Otherwise the next write would be based on data that another client has changed."""
 
-    async def interrupted(transaction: Transaction) -> None:
-        transaction.end()
+    async def interrupted(transaction: ClientTransaction) -> None:
+        transaction.close()
         raise KeyboardInterrupt
 
     with FakeSql() as fake:
@@ -26,7 +26,7 @@ def test_a_conflict_is_raised_again_after_its_rollback_was_interrupted(
         other.execute("UPDATE t SET a = a + 10")
         other.commit()
         with monkeypatch.context() as patch:
-            patch.setattr(Transaction, "rollback", interrupted)
+            patch.setattr(ClientTransaction, "rollback", interrupted)
             with pytest.raises(KeyboardInterrupt):
                 connection.execute("UPDATE t SET a = ?", (balance + 1,))
         with pytest.raises(client.TransactionLost):

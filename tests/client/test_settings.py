@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.client import InterfaceError, connect
-from dqlite_py.client.settings import Consistency, Settings, to_addresses
+from dqlite_py.client.settings import Consistency, Settings, parse_addresses
 
 
 def test_all_settings_can_be_given_in_a_url() -> None:
@@ -51,7 +51,7 @@ def test_arguments_win_over_the_url() -> None:
 def test_a_single_trailing_port_applies_to_all_hosts(
     hosts: str, addresses: tuple[str, ...]
 ) -> None:
-    assert to_addresses(hosts) == addresses
+    assert parse_addresses(hosts) == addresses
 
 
 @pytest.mark.parametrize(

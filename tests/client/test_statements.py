@@ -4,8 +4,8 @@ import weakref
 
 import pytest
 
-from dqlite_py.client.statements import parameter_names, reads
-from dqlite_py.sqltext import KNOWN_CHARACTERS_MAX, is_complete, split, verb
+from dqlite_py.client.statements import is_read_only, parameter_names
+from dqlite_py.sqltext import MAX_CACHED_SQL_CHARS, is_complete, split_statements, statement_verb
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ from dqlite_py.sqltext import KNOWN_CHARACTERS_MAX, is_complete, split, verb
     ],
 )  # fmt: skip
 def test_the_verb_decides_where_a_statement_goes(sql: str, expected: str, is_read: bool) -> None:
-    assert (verb(sql), reads(sql)) == (expected, is_read)
+    assert (statement_verb(sql), is_read_only(sql)) == (expected, is_read)
 
 
 TRIGGER = (
@@ -44,7 +44,7 @@ TRIGGER = (
 
 def test_a_script_is_split_at_the_ends_of_statements() -> None:
     script = f'SELECT \';\' -- ;\n; ; {TRIGGER} SELECT "a"";"; /* ; */ SELECT [;], `;`'
-    assert list(split(script)) == [
+    assert list(split_statements(script)) == [
         "SELECT ';' -- ;\n;",
         TRIGGER,
         'SELECT "a"";";',
@@ -78,8 +78,12 @@ class Text(str):
 
 
 def test_long_texts_are_not_cached() -> None:
-    text = Text(f"INSERT INTO t VALUES ('{'x' * KNOWN_CHARACTERS_MAX}')")
+    text = Text(f"INSERT INTO t VALUES ('{'x' * MAX_CACHED_SQL_CHARS}')")
     kept = weakref.ref(text)
-    assert (verb(text), reads(text), parameter_names(text)) == ("INSERT", False, ())
+    assert (statement_verb(text), is_read_only(text), parameter_names(text)) == (
+        "INSERT",
+        False,
+        (),
+    )
     del text
     assert kept() is None

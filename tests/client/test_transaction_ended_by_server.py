@@ -7,20 +7,20 @@ from typing import Any
 import pytest
 
 from dqlite_py import client, connect
-from dqlite_py.client.session import Transaction
+from dqlite_py.client.session import ClientTransaction
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sqlite.statements import INTERRUPTED, TOO_LARGE
+from dqlite_py.sqlite.statements import SQLITE_INTERRUPT, SQLITE_TOOBIG
 from tests.kit.fake_sql import FakeSql
 
 
-@pytest.mark.parametrize("code", [TOO_LARGE, INTERRUPTED])
+@pytest.mark.parametrize("code", [SQLITE_TOOBIG, SQLITE_INTERRUPT])
 def test_a_transaction_that_the_server_ended_requires_a_rollback(
     monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """The exception is OR ROLLBACK, whose author knows that it ends the transaction."""
 
-    async def undone(transaction: Transaction) -> Any:
-        transaction.end()
+    async def undone(transaction: ClientTransaction) -> Any:
+        transaction.close()
         error = sql_pb2.StatementError(code=code, message="too much")
         return sql_pb2.TransactResponse(error=error)
 
@@ -29,7 +29,7 @@ def test_a_transaction_that_the_server_ended_requires_a_rollback(
         connection.executescript("CREATE TABLE t (a INTEGER PRIMARY KEY)")
         connection.execute("INSERT INTO t VALUES (1)")
         with monkeypatch.context() as patch:
-            patch.setattr(Transaction, "_receive", undone)
+            patch.setattr(ClientTransaction, "_receive", undone)
             with pytest.raises(client.DatabaseError):
                 connection.execute("INSERT INTO t VALUES (2)")
         with pytest.raises(client.TransactionLost):

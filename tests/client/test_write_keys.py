@@ -28,13 +28,13 @@ def fake() -> Iterator[FakeSql]:
 def stored(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The keys under which writes have been committed."""
     recorded: list[str] = []
-    store = keys.store
+    store = keys.store_record
 
     def recording(session: Any, key: str, *arguments: Any, **options: Any) -> None:
         recorded.append(key)
         store(session, key, *arguments, **options)
 
-    monkeypatch.setattr(keys, "store", recording)
+    monkeypatch.setattr(keys, "store_record", recording)
     return recorded
 
 
@@ -46,7 +46,7 @@ def connection(fake: FakeSql) -> Iterator[dqlite_py.Connection]:
 
 
 def clients(stored: list[str]) -> int:
-    return len({key_table.client_range(key) for key in stored})
+    return len({key_table.client_key_range(key) for key in stored})
 
 
 def count(connection: Any) -> int:
@@ -72,8 +72,10 @@ def test_a_forked_process_is_another_client(connection: Any, stored: Any, monkey
 def test_a_client_id_is_replaced_before_it_is_too_old(
     connection: Any, stored: Any, monkeypatch: Any
 ) -> None:
-    assert write_keys.CLIENT_VERSIONS <= keys.KEPT_ENTRIES  # two versions for each entry
-    monkeypatch.setattr(write_keys, "CLIENT_VERSIONS", 18)
+    assert (
+        write_keys.CLIENT_ID_LIFETIME_VERSIONS <= keys.RETAINED_ENTRIES
+    )  # two versions for each entry
+    monkeypatch.setattr(write_keys, "CLIENT_ID_LIFETIME_VERSIONS", 18)
     for _ in range(25):
         connection.execute(INSERT)
     assert clients(stored) == 3

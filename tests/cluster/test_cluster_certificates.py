@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.cluster import certificates
 from dqlite_py.cluster.certificates import write_certificates
-from dqlite_py.cluster.signing import MACHINE_LIFETIME
+from dqlite_py.cluster.signing import MACHINE_CERTIFICATE_LIFETIME
 from dqlite_py.errors import InvalidSetting, StartRefused
 
 SECRET = "a-secret-that-nobody-guesses-0123456789"
@@ -35,7 +35,7 @@ def test_the_installer_of_earlier_releases_gets_one_ca_on_all_machines(tmp_path:
         (directory / "token").write_text(SECRET)
         write_certificates(str(directory), SECRET, OWN)
     assert read(folder, "ca.crt") == read(str(other), "ca.crt")
-    pairs = [f"{other}/{name}.crt" for name in certificates.PAIRS]
+    pairs = [f"{other}/{name}.crt" for name in certificates.KEY_PAIR_NAMES]
     verify = ["openssl", "verify", "-x509_strict", "-CAfile", f"{folder}/ca.crt", *pairs]
     done = subprocess.run(verify, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done
@@ -65,9 +65,13 @@ def test_a_new_host_name_renews_only_the_server_and_peer_certificates(folder: st
 def test_certificates_are_renewed_a_year_before_they_expire(
     folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(certificates, "RENEW_BEFORE", MACHINE_LIFETIME - timedelta(minutes=1))
+    monkeypatch.setattr(
+        certificates, "RENEW_BEFORE_EXPIRY", MACHINE_CERTIFICATE_LIFETIME - timedelta(minutes=1)
+    )
     assert write_certificates(folder, SECRET, OWN) == []
-    monkeypatch.setattr(certificates, "RENEW_BEFORE", MACHINE_LIFETIME + timedelta(minutes=1))
+    monkeypatch.setattr(
+        certificates, "RENEW_BEFORE_EXPIRY", MACHINE_CERTIFICATE_LIFETIME + timedelta(minutes=1)
+    )
     assert write_certificates(folder, SECRET, OWN) == ["server", "peer", "client"]
 
 

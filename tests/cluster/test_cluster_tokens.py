@@ -5,13 +5,16 @@ import secrets
 
 import pytest
 
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import InvalidSetting
 
 
 def test_generated_tokens_differ_and_round_trip_through_text() -> None:
-    token, other = Token.generate(secrets.token_bytes), Token.generate(secrets.token_bytes)
-    again = Token.parse(token.text)
+    token, other = (
+        ClusterToken.generate(secrets.token_bytes),
+        ClusterToken.generate(secrets.token_bytes),
+    )
+    again = ClusterToken.parse(token.text)
     assert again.matches(token)
     assert again.id == token.id
     assert not token.matches(other)
@@ -19,21 +22,21 @@ def test_generated_tokens_differ_and_round_trip_through_text() -> None:
 
 
 def test_the_repr_and_id_of_a_token_do_not_reveal_the_secret() -> None:
-    token = Token.parse("open-sesame")
+    token = ClusterToken.parse("open-sesame")
     assert "sesame" not in repr(token)
     assert token.key.hex() not in repr(token)
     assert "sesame" not in token.id
 
 
 def test_the_full_form_pins_a_ca_and_has_the_same_secret() -> None:
-    short = Token.parse("open-sesame")
-    full = Token.parse(short.pinned_to(b"PEM"))
+    short = ClusterToken.parse("open-sesame")
+    full = ClusterToken.parse(short.with_ca_pin(b"PEM"))
     assert full.matches(short)
     assert (full.text, full.id) == (short.text, short.id)
-    assert full.authority_sha256 == hashlib.sha256(b"PEM").hexdigest()
-    assert short.pinned_to(b"PEM") == f"K10{full.authority_sha256}::server:open-sesame"
-    assert short.pinned_to(b"") == short.text
-    assert short.authority_sha256 == ""
+    assert full.ca_sha256 == hashlib.sha256(b"PEM").hexdigest()
+    assert short.with_ca_pin(b"PEM") == f"K10{full.ca_sha256}::server:open-sesame"
+    assert short.with_ca_pin(b"") == short.text
+    assert short.ca_sha256 == ""
 
 
 @pytest.mark.parametrize(
@@ -48,7 +51,7 @@ def test_the_full_form_pins_a_ca_and_has_the_same_secret() -> None:
 )
 def test_a_malformed_full_form_is_rejected_with_k3s_messages(text: str, line: str) -> None:
     with pytest.raises(InvalidSetting) as refused:
-        Token.parse(text)
+        ClusterToken.parse(text)
     assert refused.value.setting == "token"
     assert line in refused.value.reason
 
@@ -58,6 +61,6 @@ def test_a_malformed_full_form_is_rejected_with_k3s_messages(text: str, line: st
 )
 def test_an_invalid_token_is_rejected(text: str) -> None:
     with pytest.raises(InvalidSetting) as refused:
-        Token.parse(text)
+        ClusterToken.parse(text)
     assert refused.value.setting == "token"
     assert text not in refused.value.reason or not text

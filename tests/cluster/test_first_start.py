@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 
 from dqlite_py.cluster import beginning, first_start, tokens
-from dqlite_py.cluster.beginning import Missed
+from dqlite_py.cluster.beginning import MissingMember
 from dqlite_py.cluster.first_start import StartMode
-from dqlite_py.cluster.join import JoinAnswer
+from dqlite_py.cluster.join import JoinResponse
 from dqlite_py.config import ServerConfig, load
 from dqlite_py.errors import DiskFailed, StartRefused
-from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.contract import Member
 from dqlite_py.server import membership
-from dqlite_py.server.membership import enter_cluster
+from dqlite_py.server.membership import open_or_join_cluster
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_STORAGE
 
@@ -42,7 +42,7 @@ MOST_CHANGES = 60  # more disk operations than a first start makes
 
 class SmallStorage:
     @staticmethod
-    def open(disk: SimulatedDisk, path: str, manifest: Manifest, _limits: None) -> RaftStorage:
+    def open(disk: SimulatedDisk, path: str, manifest: LogManifest, _limits: None) -> RaftStorage:
         return RaftStorage.open(disk, path, manifest, SMALL_STORAGE)
 
 
@@ -51,23 +51,23 @@ def no_network(monkeypatch: pytest.MonkeyPatch) -> None:
     async def free(_config: ServerConfig) -> None:
         return
 
-    async def joined(*_: Any, **__: Any) -> JoinAnswer:
-        return JoinAnswer(5, 7, MEMBERS)
+    async def joined(*_: Any, **__: Any) -> JoinResponse:
+        return JoinResponse(5, 7, MEMBERS)
 
     async def nobody(*_: Any) -> None:
         return
 
-    monkeypatch.setattr(membership, "require_ports", free)
-    monkeypatch.setattr(first_start, "look_out", nobody)
-    monkeypatch.setattr(first_start, "join", joined)
+    monkeypatch.setattr(membership, "require_free_ports", free)
+    monkeypatch.setattr(first_start, "detect_existing_cluster", nobody)
+    monkeypatch.setattr(first_start, "join_cluster", joined)
     monkeypatch.setattr(beginning, "RaftStorage", SmallStorage)
-    monkeypatch.setattr(tokens, "KEY_ROUNDS", 1)
+    monkeypatch.setattr(tokens, "PBKDF2_ROUNDS", 1)
 
 
 def start(disk: SimulatedDisk, config: ServerConfig) -> StartMode:
-    found = asyncio.run(enter_cluster(config, disk))
+    found = asyncio.run(open_or_join_cluster(config, disk))
     found.datadir.close()
-    return found.mode
+    return found.start_mode
 
 
 @pytest.mark.parametrize("config", [FOUNDS, JOINS], ids=["founds", "joins"])
@@ -111,27 +111,27 @@ def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = SimulatedDisk(Random(1))
-    free = membership.require_ports
+    free = membership.require_free_ports
 
     async def slowly(config: ServerConfig) -> None:
-        monkeypatch.setattr(membership, "require_ports", free)
-        (await enter_cluster(FOUNDS, disk)).datadir.close()
+        monkeypatch.setattr(membership, "require_free_ports", free)
+        (await open_or_join_cluster(FOUNDS, disk)).datadir.close()
 
     def refuse(*_: Any) -> None:
         raise StartRefused(reason="a certificate is not there")
 
-    monkeypatch.setattr(membership, "require_ports", slowly)
-    secure = membership.secure
+    monkeypatch.setattr(membership, "require_free_ports", slowly)
+    secure = membership.load_server_tls
     monkeypatch.setattr(
         membership,
-        "secure",
+        "load_server_tls",
         lambda *given: (
             refuse() if disk.exists(f"{FOUNDS.member.data_dir}/token") else secure(*given)
         ),
     )
     with pytest.raises(StartRefused):
         start(disk, FOUNDS)
-    monkeypatch.setattr(membership, "secure", secure)
+    monkeypatch.setattr(membership, "load_server_tls", secure)
     assert start(disk, FOUNDS) is StartMode.RESUME
 
 
@@ -153,15 +153,15 @@ GATHERS = load(
 def test_a_start_that_waits_for_other_servers_can_be_stopped(
     monkeypatch: pytest.MonkeyPatch, config: ServerConfig
 ) -> None:
-    async def never(*_: Any, **__: Any) -> JoinAnswer:
+    async def never(*_: Any, **__: Any) -> JoinResponse:
         return await asyncio.get_running_loop().create_future()
 
-    monkeypatch.setattr(first_start, "join", never)
+    monkeypatch.setattr(first_start, "join_cluster", never)
     disk = SimulatedDisk(Random(1))
 
     async def main() -> None:
         stop = asyncio.Event()
-        starting = asyncio.ensure_future(enter_cluster(config, disk, None, stop))
+        starting = asyncio.ensure_future(open_or_join_cluster(config, disk, None, stop))
         await asyncio.wait([starting], timeout=0.2)
         assert not starting.done()
         stop.set()
@@ -175,17 +175,19 @@ def test_a_start_that_waits_for_other_servers_can_be_stopped(
 def test_a_server_that_a_cluster_has_dialled_never_creates_a_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def seen(*_: Any) -> Missed:
-        return Missed(0xC, 0xD)
+    async def seen(*_: Any) -> MissingMember:
+        return MissingMember(0xC, 0xD)
 
     async def nobody(*_: Any) -> None:
         return
 
     disk = SimulatedDisk(Random(1))
-    monkeypatch.setattr(first_start, "look_out", seen)
+    monkeypatch.setattr(first_start, "detect_existing_cluster", seen)
     with pytest.raises(StartRefused, match=r"member remove d`.*--server"):
         start(disk, FOUNDS)
-    monkeypatch.setattr(first_start, "look_out", nobody)  # the member has been removed
+    monkeypatch.setattr(
+        first_start, "detect_existing_cluster", nobody
+    )  # the member has been removed
     disk.crash()
     with pytest.raises(StartRefused, match=r"missed\.json"):
         start(disk, FOUNDS)

@@ -12,38 +12,51 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cluster.beginning import Origin
-from dqlite_py.cluster.gathering import ASK, ENTER, Gathering, Newcomer, Proof, Roster
-from dqlite_py.cluster.tokens import Token
-from dqlite_py.cluster.visits import CERTIFICATES, VisitRefused, key_of, receive, visit
+from dqlite_py.cluster.beginning import ClusterOrigin
+from dqlite_py.cluster.gathering import (
+    ADMISSION_REQUEST,
+    DESCRIBE_REQUEST,
+    BootstrapCandidate,
+    BootstrapCredential,
+    BootstrapRoster,
+    ClusterBootstrap,
+)
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.cluster.visits import (
+    CERTIFICATE_PROBE_KEY,
+    ProbeRejected,
+    probe_key_of,
+    send_probe,
+    serve_probe,
+)
 from dqlite_py.errors import StartRefused
-from dqlite_py.peers.frames import read_body
+from dqlite_py.peers.frames import read_frame_body
 from dqlite_py.replica.contract import Member
 from tests.kit.loop import run_virtual
 from tests.kit.network import SimNetwork, SimStream
 
-TOKEN = Token.parse("open-sesame")
+TOKEN = ClusterToken.parse("open-sesame")
 LISTED = tuple((f"n{one}", (f"http://n{one}:2380",)) for one in (1, 2, 3))
-ROSTER = Roster(LISTED, "test")
-FOUNDER, *OTHERS = sorted(ROSTER.ids, key=ROSTER.ids.__getitem__)
+ROSTER = BootstrapRoster(LISTED, "test")
+FOUNDER, *OTHERS = sorted(ROSTER.member_ids, key=ROSTER.member_ids.__getitem__)
 
 
-def newcomer(name: str, mark: str = "", roster: Roster = ROSTER) -> Newcomer:
+def newcomer(name: str, mark: str = "", roster: BootstrapRoster = ROSTER) -> BootstrapCandidate:
     urls = dict(roster.servers)[name]
     clients = (f"http://{name}:2379",)
-    return Newcomer(name, urls, clients, (mark or name).encode().ljust(16), roster.digest)
+    return BootstrapCandidate(name, urls, clients, (mark or name).encode().ljust(16), roster.digest)
 
 
-def origin(cluster_id: int, *marked: Newcomer) -> Origin:
+def origin(cluster_id: int, *marked: BootstrapCandidate) -> ClusterOrigin:
     members = tuple(
-        Member(ROSTER.ids[name], name, urls, (f"http://{name}:2379",), False)
+        Member(ROSTER.member_ids[name], name, urls, (f"http://{name}:2379",), False)
         for name, urls in ROSTER.servers
     )
-    marks = {ROSTER.ids[one.name]: one.mark for one in marked}
-    return Origin(cluster_id, members, marks)
+    marks = {ROSTER.member_ids[one.name]: one.disk_id for one in marked}
+    return ClusterOrigin(cluster_id, members, marks)
 
 
-def settled(found: Origin) -> list[Any]:
+def settled(found: ClusterOrigin) -> list[Any]:
     ids = [one.id for one in found.members]
     return ["settled", found.cluster_id, ids[0], 5, ids, found.to_list(), ""]
 
@@ -64,8 +77,10 @@ class Site:
 
         async def accept(stream: SimStream) -> None:
             try:
-                first = await read_body(stream, 4096)
-                await receive(stream, first, [key_of(TOKEN)], self.random.randbytes, answered)
+                first = await read_frame_body(stream, 4096)
+                await serve_probe(
+                    stream, first, [probe_key_of(TOKEN)], self.random.randbytes, answered
+                )
             except ConnectionError:
                 return
             finally:
@@ -73,15 +88,21 @@ class Site:
 
         await self.network.node(name).listen([f"{name}:2380"], accept)
 
-    def gathering(self, name: str, roster: Roster = ROSTER, mark: str = "") -> Gathering:
+    def gathering(
+        self, name: str, roster: BootstrapRoster = ROSTER, mark: str = ""
+    ) -> ClusterBootstrap:
         own = newcomer(name, mark, roster)
         node = self.network.node(name)
-        return Gathering(own, roster, Proof(TOKEN), node, own.peer_urls, self.random.randbytes)
+        return ClusterBootstrap(
+            own, roster, BootstrapCredential(TOKEN), node, own.peer_urls, self.random.randbytes
+        )
 
     async def ask(self, asker: str, name: str) -> list[Any]:
-        request = [ASK, newcomer(asker).to_list()]
+        request = [DESCRIBE_REQUEST, newcomer(asker).to_list()]
         node = self.network.node(asker)
-        return await visit(node, f"http://{name}:2380", key_of(TOKEN), request, random.randbytes)
+        return await send_probe(
+            node, f"http://{name}:2380", probe_key_of(TOKEN), request, random.randbytes
+        )
 
 
 async def says(answer: Any) -> Any:
@@ -91,7 +112,7 @@ async def says(answer: Any) -> Any:
 def test_three_servers_start_with_the_same_state() -> None:
     async def main() -> None:
         site = Site()
-        runs = {name: asyncio.create_task(site.gathering(name).run()) for name in ROSTER.ids}
+        runs = {name: asyncio.create_task(site.gathering(name).run()) for name in ROSTER.member_ids}
         founding = await runs[FOUNDER]
         assert founding.origin is not None
         assert len(founding.manifest.conf_state.voters) == 3
@@ -101,7 +122,7 @@ def test_three_servers_start_with_the_same_state() -> None:
         for name in OTHERS:
             begun = await runs[name]
             assert begun.manifest == founding.manifest
-            assert begun.identity.member_id == ROSTER.ids[name]
+            assert begun.identity.member_id == ROSTER.member_ids[name]
 
     run_virtual(main)
 
@@ -143,7 +164,7 @@ def test_a_cluster_is_created_only_after_two_rounds_with_the_same_disk_ids() -> 
         await site.play(OTHERS[1], lambda _: says(["newcomer", newcomer(OTHERS[1]).to_list()]))
         founding = await site.gathering(FOUNDER).run()
         assert founding.origin is not None
-        assert founding.origin.marks[ROSTER.ids[OTHERS[0]]] == b"e".ljust(16)
+        assert founding.origin.disk_ids[ROSTER.member_ids[OTHERS[0]]] == b"e".ljust(16)
 
     run_virtual(main)
 
@@ -151,11 +172,11 @@ def test_a_cluster_is_created_only_after_two_rounds_with_the_same_disk_ids() -> 
 def test_a_founding_member_that_lost_its_disk_must_request_admission() -> None:
     async def main() -> None:
         site, wishes = Site(), []
-        known = origin(7, *(newcomer(name) for name in ROSTER.ids))
+        known = origin(7, *(newcomer(name) for name in ROSTER.member_ids))
 
         async def member(wish: str) -> Any:
             wishes.append(wish)
-            if wish == ENTER:
+            if wish == ADMISSION_REQUEST:
                 return ["refused", "its data is not here", False]
             return [*settled(known)[:5], None, ""]
 
@@ -163,7 +184,7 @@ def test_a_founding_member_that_lost_its_disk_must_request_admission() -> None:
             await site.play(name, member)
         with pytest.raises(StartRefused, match="n1"):
             await site.gathering(FOUNDER, mark="another disk").run()
-        assert ENTER in wishes
+        assert ADMISSION_REQUEST in wishes
 
     run_virtual(main)
 
@@ -174,12 +195,12 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
         known = origin(7, own)
 
         async def stale(wish: str) -> Any:
-            return settled(known) if wish == ASK else ["refused", "ask another", True]
+            return settled(known) if wish == DESCRIBE_REQUEST else ["refused", "ask another", True]
 
         async def newest(wish: str) -> Any:
-            if wish == ENTER:
+            if wish == ADMISSION_REQUEST:
                 return ["entered", 7, 99, [], None, ""]
-            ids = [ROSTER.ids[FOUNDER], ROSTER.ids[OTHERS[1]]]
+            ids = [ROSTER.member_ids[FOUNDER], ROSTER.member_ids[OTHERS[1]]]
             return ["settled", 7, ids[1], 50, ids, None, ""]
 
         await site.play(FOUNDER, stale)
@@ -195,7 +216,10 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
     ("answer", "told"),
     [
         (
-            ["newcomer", newcomer(OTHERS[0], roster=replace(ROSTER, founds=False)).to_list()],
+            [
+                "newcomer",
+                newcomer(OTHERS[0], roster=replace(ROSTER, may_create_cluster=False)).to_list(),
+            ],
             "another --initial-cluster",
         ),
         (["newcomer", newcomer(OTHERS[1]).to_list()], "leads to"),
@@ -229,7 +253,7 @@ def test_members_of_an_older_version_are_not_mistaken_for_servers_without_data(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def hang_up(stream: SimStream) -> None:
-        await read_body(stream, 4096)
+        await read_frame_body(stream, 4096)
         stream.close()
 
     async def main() -> None:
@@ -249,8 +273,10 @@ def test_initial_cluster_state_existing_never_creates_a_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
-        site, roster = Site(), replace(ROSTER, founds=False)
-        runs = [asyncio.create_task(site.gathering(name, roster).run()) for name in ROSTER.ids]
+        site, roster = Site(), replace(ROSTER, may_create_cluster=False)
+        runs = [
+            asyncio.create_task(site.gathering(name, roster).run()) for name in ROSTER.member_ids
+        ]
         await asyncio.sleep(60)
         assert not any(run.done() for run in runs)
         for run in runs:
@@ -267,13 +293,16 @@ def test_probes_without_the_token_are_rejected() -> None:
         site, asked = Site(), []
         await site.play("n1", lambda wish: says(asked.append(wish)))
         node, url = site.network.node("n2"), "http://n1:2380"
-        request = [ASK, newcomer("n2").to_list()]
-        for key, told in ((key_of(Token.parse("another")), "--token"), (CERTIFICATES, "--token")):
-            with pytest.raises(VisitRefused, match=told):
-                await visit(node, url, key, request, random.randbytes)
-        pretended = replace(key_of(Token.parse("another")), token_id=TOKEN.id)
-        with pytest.raises(VisitRefused, match="token"):
-            await visit(node, url, pretended, request, random.randbytes)
+        request = [DESCRIBE_REQUEST, newcomer("n2").to_list()]
+        for key, told in (
+            (probe_key_of(ClusterToken.parse("another")), "--token"),
+            (CERTIFICATE_PROBE_KEY, "--token"),
+        ):
+            with pytest.raises(ProbeRejected, match=told):
+                await send_probe(node, url, key, request, random.randbytes)
+        pretended = replace(probe_key_of(ClusterToken.parse("another")), token_id=TOKEN.id)
+        with pytest.raises(ProbeRejected, match="token"):
+            await send_probe(node, url, pretended, request, random.randbytes)
         assert asked == []
 
     run_virtual(main)

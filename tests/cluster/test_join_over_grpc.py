@@ -12,14 +12,14 @@ import pytest
 
 from dqlite_py.cluster.admission import JoinService
 from dqlite_py.cluster.join import JoinRequest
-from dqlite_py.cluster.joiner import CHALLENGE_METHOD, REDEEM_METHOD, join
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.joiner import CHALLENGE_METHOD, REDEEM_METHOD, join_cluster
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import AuthenticationFailed, ConnectionLost, StartRefused, TooManyLearners
 from dqlite_py.pb import join_pb2
 from dqlite_py.replica.contract import Member
 from tests.kit.member_list_replica import MemberListReplica
 
-TOKEN = Token.parse("open-sesame")
+TOKEN = ClusterToken.parse("open-sesame")
 REQUEST = JoinRequest("n2", ("http://127.0.0.1:11",), ("http://127.0.0.1:12",))
 
 
@@ -68,10 +68,12 @@ async def served(challenge: Any, redeem: Any) -> AsyncIterator[str]:
         await server.stop(None)
 
 
-async def join_through(replica: Any, request: JoinRequest = REQUEST, token: Token = TOKEN) -> Any:
+async def join_through(
+    replica: Any, request: JoinRequest = REQUEST, token: ClusterToken = TOKEN
+) -> Any:
     member = service(replica)
     async with served(member.challenge, member.redeem) as url:
-        return await join([url], token, request, secrets.token_bytes, timeout_s=5.0)
+        return await join_cluster([url], token, request, secrets.token_bytes, timeout_s=5.0)
 
 
 def test_a_joiner_becomes_a_learner_and_learns_the_members() -> None:
@@ -182,7 +184,7 @@ def test_a_server_of_an_older_version_refuses_a_witness(monkeypatch: pytest.Monk
     def older(request: JoinRequest) -> str:
         return "" if request.client_urls else "1 to 16 client URLs are needed"
 
-    monkeypatch.setattr("dqlite_py.cluster.admission.check_shape", older)
+    monkeypatch.setattr("dqlite_py.cluster.admission.join_request_error", older)
     with pytest.raises(StartRefused, match=r"witness.*upgrade"):
         asyncio.run(join_through(MemberListReplica(), replace(REQUEST, client_urls=())))
 
@@ -190,7 +192,7 @@ def test_a_server_of_an_older_version_refuses_a_witness(monkeypatch: pytest.Monk
 def test_a_wrong_token_is_refused_without_retries() -> None:
     leader = MemberListReplica()
     with pytest.raises(StartRefused, match="dqlite-py token"):
-        asyncio.run(join_through(leader, token=Token.parse("wrong-token")))
+        asyncio.run(join_through(leader, token=ClusterToken.parse("wrong-token")))
     assert len(leader.records) == 1
 
 
@@ -208,7 +210,7 @@ def test_a_server_without_the_token_gets_no_redeem_request() -> None:
 
     async def attempt() -> None:
         async with served(challenge, redeem) as url:
-            await join([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
+            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
 
     with pytest.raises(StartRefused, match="token"):
         asyncio.run(attempt())
@@ -226,7 +228,7 @@ def test_a_replayed_redeem_is_rejected() -> None:
 
     async def attempt() -> None:
         async with served(member.challenge, redeem) as url:
-            await join([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
+            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
         leader.records = leader.records[:1]  # the member was removed since
         await member.redeem(seen[0])
 
@@ -250,7 +252,7 @@ def test_the_token_and_its_key_are_never_sent() -> None:
 
     async def attempt() -> None:
         async with served(recorded(member.challenge), recorded(member.redeem)) as url:
-            await join([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
+            await join_cluster([url], TOKEN, REQUEST, secrets.token_bytes, timeout_s=5.0)
 
     asyncio.run(attempt())
     everything = b"".join(wire)
@@ -261,7 +263,9 @@ def test_the_token_and_its_key_are_never_sent() -> None:
 
 def test_an_unreachable_url_gives_a_one_line_error_after_the_timeout() -> None:
     async def attempt() -> None:
-        await join(["http://127.0.0.1:1"], TOKEN, REQUEST, secrets.token_bytes, timeout_s=0.3)
+        await join_cluster(
+            ["http://127.0.0.1:1"], TOKEN, REQUEST, secrets.token_bytes, timeout_s=0.3
+        )
 
     with pytest.raises(StartRefused, match="join") as refused:
         asyncio.run(attempt())

@@ -5,49 +5,51 @@ from dataclasses import replace
 import pytest
 
 from dqlite_py.cluster.join import (
-    JoinAnswer,
+    JoinNonces,
+    JoinProver,
     JoinRequest,
-    Nonces,
+    JoinResponse,
     PendingChallenges,
-    Prover,
-    check_shape,
-    prover,
-    unambiguous,
+    canonical_encode,
+    join_request_error,
+    make_prover,
 )
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import AuthenticationFailed
 from dqlite_py.replica.contract import Member
 
-NONCES = Nonces(b"c" * 32, b"s" * 32)
+NONCES = JoinNonces(b"c" * 32, b"s" * 32)
 REQUEST = JoinRequest("n2", ("http://127.0.0.1:2",), ("http://127.0.0.1:3",))
 MEMBER = Member(7, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:4",), False)
-ANSWER = JoinAnswer(99, 8, (MEMBER,))
-TOKEN = Token.parse("open-sesame")
-PROOFS = prover(TOKEN, 99, 7)
+ANSWER = JoinResponse(99, 8, (MEMBER,))
+TOKEN = ClusterToken.parse("open-sesame")
+PROOFS = make_prover(TOKEN, 99, 7)
 
 
 def test_the_three_proofs_are_accepted_by_the_other_side() -> None:
     PROOFS.check_challenge(NONCES, PROOFS.challenge_proof(NONCES))
     PROOFS.check_redeem(NONCES, REQUEST, PROOFS.redeem_proof(NONCES, REQUEST))
-    PROOFS.check_answer(NONCES, REQUEST, ANSWER, PROOFS.answer_proof(NONCES, REQUEST, ANSWER))
+    PROOFS.check_response(NONCES, REQUEST, ANSWER, PROOFS.response_proof(NONCES, REQUEST, ANSWER))
 
 
 @pytest.mark.parametrize(
     "other",
     [
-        prover(Token.parse("another-token"), 99, 7),
-        prover(TOKEN, 98, 7),
-        prover(TOKEN, 99, 6),
+        make_prover(ClusterToken.parse("another-token"), 99, 7),
+        make_prover(TOKEN, 98, 7),
+        make_prover(TOKEN, 99, 6),
     ],
     ids=["token", "cluster", "member"],
 )
-def test_proofs_of_another_token_cluster_or_member_are_refused(other: Prover) -> None:
+def test_proofs_of_another_token_cluster_or_member_are_refused(other: JoinProver) -> None:
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_challenge(NONCES, other.challenge_proof(NONCES))
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_redeem(NONCES, REQUEST, other.redeem_proof(NONCES, REQUEST))
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_answer(NONCES, REQUEST, ANSWER, other.answer_proof(NONCES, REQUEST, ANSWER))
+        PROOFS.check_response(
+            NONCES, REQUEST, ANSWER, other.response_proof(NONCES, REQUEST, ANSWER)
+        )
 
 
 def test_a_proof_cannot_be_reflected_or_substituted_for_another() -> None:
@@ -55,7 +57,7 @@ def test_a_proof_cannot_be_reflected_or_substituted_for_another() -> None:
         PROOFS.check_redeem(NONCES, REQUEST, PROOFS.challenge_proof(NONCES))
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_challenge(NONCES, PROOFS.redeem_proof(NONCES, REQUEST))
-    swapped = Nonces(NONCES.server, NONCES.client)
+    swapped = JoinNonces(NONCES.server, NONCES.client)
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_challenge(swapped, PROOFS.challenge_proof(NONCES))
 
@@ -86,9 +88,11 @@ def test_no_field_of_the_request_can_be_modified_in_transit(changed: JoinRequest
         replace(ANSWER, cluster_id=98),
     ],
 )
-def test_no_field_of_the_response_can_be_modified_in_transit(changed: JoinAnswer) -> None:
+def test_no_field_of_the_response_can_be_modified_in_transit(changed: JoinResponse) -> None:
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_answer(NONCES, REQUEST, changed, PROOFS.answer_proof(NONCES, REQUEST, ANSWER))
+        PROOFS.check_response(
+            NONCES, REQUEST, changed, PROOFS.response_proof(NONCES, REQUEST, ANSWER)
+        )
 
 
 def test_the_canonical_encoding_distinguishes_different_values() -> None:
@@ -105,7 +109,7 @@ def test_the_canonical_encoding_distinguishes_different_values() -> None:
         0,
         ("", ()),
     ]
-    assert len({unambiguous(value) for value in values}) == len(values)
+    assert len({canonical_encode(value) for value in values}) == len(values)
 
 
 def test_a_challenge_is_valid_once_and_expires() -> None:
@@ -121,7 +125,7 @@ def test_a_challenge_is_valid_once_and_expires() -> None:
 
 def test_a_flood_of_challenges_is_bounded_and_drops_the_oldest() -> None:
     pending = PendingChallenges(limit=2, ttl_s=10.0)
-    flood = [Nonces(bytes([number]) * 32, b"s" * 32) for number in range(3)]
+    flood = [JoinNonces(bytes([number]) * 32, b"s" * 32) for number in range(3)]
     for nonces in flood:
         pending.issue(nonces, now_s=0.0)
     with pytest.raises(AuthenticationFailed):
@@ -132,7 +136,7 @@ def test_a_flood_of_challenges_is_bounded_and_drops_the_oldest() -> None:
 
 def test_short_nonces_are_refused() -> None:
     with pytest.raises(AuthenticationFailed):
-        Nonces(b"", b"s" * 32)
+        JoinNonces(b"", b"s" * 32)
 
 
 @pytest.mark.parametrize(
@@ -147,5 +151,5 @@ def test_short_nonces_are_refused() -> None:
     ],
 )
 def test_malformed_requests_are_detected(bad: JoinRequest) -> None:
-    assert check_shape(bad)
-    assert not check_shape(REQUEST)
+    assert join_request_error(bad)
+    assert not join_request_error(REQUEST)

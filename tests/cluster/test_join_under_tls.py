@@ -14,20 +14,26 @@ import grpc
 import pytest
 
 from dqlite_py.cluster.admission import JoinService
-from dqlite_py.cluster.join import JoinAnswer, JoinRequest
-from dqlite_py.cluster.joiner import CHALLENGE_METHOD, REDEEM_METHOD, Trust, establish, join
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.join import JoinRequest, JoinResponse
+from dqlite_py.cluster.joiner import (
+    CHALLENGE_METHOD,
+    REDEEM_METHOD,
+    ServerTrust,
+    establish_trust,
+    join_cluster,
+)
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
 from dqlite_py.pb import join_pb2
 from dqlite_py.system.clock import SystemClock
-from dqlite_py.system.tls.authority import find_authority
+from dqlite_py.system.tls.authority import find_ca_bundle
 from dqlite_py.system.tls.contexts import TlsFiles, server_context
-from dqlite_py.system.tls.self_signed import ensure_pair, now_utc
+from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
 from tests.kit.member_list_replica import MemberListReplica
 from tests.kit.pki import Authority, Pair
 
-SHORT = Token.parse("open-sesame")
+SHORT = ClusterToken.parse("open-sesame")
 REQUEST = JoinRequest("n2", ("https://127.0.0.1:11",), ("https://127.0.0.1:12",))
 NOTHING = TlsFiles()
 
@@ -74,10 +80,12 @@ async def telling(
         yield Endpoint.parse("server", f"https://127.0.0.1:{port}")
 
 
-def trusted(files: TlsFiles, told: bytes, token: Token, own: TlsFiles = NOTHING) -> Trust:
-    async def main() -> Trust:
+def trusted(
+    files: TlsFiles, told: bytes, token: ClusterToken, own: TlsFiles = NOTHING
+) -> ServerTrust:
+    async def main() -> ServerTrust:
         async with telling(files, told) as endpoint:
-            return await establish(endpoint, token, own)
+            return await establish_trust(endpoint, token, own)
 
     return asyncio.run(main())
 
@@ -85,16 +93,16 @@ def trusted(files: TlsFiles, told: bytes, token: Token, own: TlsFiles = NOTHING)
 def test_the_pinned_ca_is_fetched_and_trusted(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     bundle = world.ca.path.read_bytes()
-    token = Token.parse(SHORT.pinned_to(bundle))
-    assert trusted(files, bundle, token) == Trust(bundle)
+    token = ClusterToken.parse(SHORT.with_ca_pin(bundle))
+    assert trusted(files, bundle, token) == ServerTrust(bundle)
     # The joiner's own trusted CAs, which are meant for its clients, do not override the pin.
     own = world.files(authorities=world.other.path)
-    assert trusted(files, bundle, token, own) == Trust(bundle)
+    assert trusted(files, bundle, token, own) == ServerTrust(bundle)
 
 
 def test_a_ca_that_does_not_match_the_pin_is_refused(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
-    token = Token.parse(SHORT.pinned_to(world.other.path.read_bytes()))
+    token = ClusterToken.parse(SHORT.with_ca_pin(world.other.path.read_bytes()))
     with pytest.raises(StartRefused, match="CA hash"):
         trusted(files, world.ca.path.read_bytes(), token)
     with pytest.raises(StartRefused, match="authority"):
@@ -106,14 +114,14 @@ def test_serving_the_pinned_bundle_without_its_certificate_is_refused(world: Wor
     files = world.files(certificate=stranger.certificate, key=stranger.key)
     bundle = world.ca.path.read_bytes()
     with pytest.raises(StartRefused, match="certificate") as refused:
-        trusted(files, bundle, Token.parse(SHORT.pinned_to(bundle)))
+        trusted(files, bundle, ClusterToken.parse(SHORT.with_ca_pin(bundle)))
     assert "\n" not in refused.value.reason
 
 
 def test_without_a_pin_the_configured_or_system_cas_are_used(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     own = world.files(authorities=world.ca.path)
-    assert trusted(files, b"", SHORT, own).authorities == world.ca.path.read_bytes()
+    assert trusted(files, b"", SHORT, own).ca_bundle == world.ca.path.read_bytes()
     # There is no trust on first use.
     with pytest.raises(StartRefused, match="dqlite-py token"):
         trusted(files, world.ca.path.read_bytes(), SHORT)
@@ -141,7 +149,7 @@ def test_a_rejected_client_certificate_is_explained_in_one_line(
 
     async def main() -> None:
         async with telling(files, b"", verify_clients=True) as endpoint:
-            await establish(endpoint, SHORT, world.files(**given))
+            await establish_trust(endpoint, SHORT, world.files(**given))
 
     with pytest.raises(StartRefused, match=line) as refused:
         asyncio.run(main())
@@ -154,7 +162,7 @@ def test_the_ca_file_may_have_a_bom_and_leading_text(world: World) -> None:
     own = world.files(authorities=world.ca.path)
     bundle = world.ca.path.read_bytes()
     world.ca.path.write_bytes("\ufeffSubject: O = Müller\r\n".encode() + bundle)
-    assert trusted(files, b"", SHORT, own).authorities == bundle
+    assert trusted(files, b"", SHORT, own).ca_bundle == bundle
 
 
 def test_a_joiner_with_a_revoked_certificate_fails_immediately(world: World) -> None:
@@ -169,7 +177,7 @@ def test_a_joiner_with_a_revoked_certificate_fails_immediately(world: World) -> 
 
     async def main() -> None:
         async with telling(server, b"", verify_clients=True) as endpoint:
-            await establish(endpoint, SHORT, own)
+            await establish_trust(endpoint, SHORT, own)
 
     with pytest.raises(StartRefused, match=r"n2\.crt.*revoked"):
         asyncio.run(main())
@@ -192,35 +200,35 @@ def test_a_server_without_tls_is_refused_with_a_hint(world: World) -> None:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             port = server.sockets[0].getsockname()[1]
             url = Endpoint.parse("server", f"https://127.0.0.1:{port}")
-            await establish(url, SHORT, world.files(authorities=world.ca.path))
+            await establish_trust(url, SHORT, world.files(authorities=world.ca.path))
 
     with pytest.raises(StartRefused, match=r"TLS.*http://"):
         asyncio.run(main())
 
 
 def test_a_token_with_a_pin_is_not_used_without_tls() -> None:
-    token = Token.parse(SHORT.pinned_to(b"PEM"))
+    token = ClusterToken.parse(SHORT.with_ca_pin(b"PEM"))
     with pytest.raises(StartRefused, match="use https"):
-        asyncio.run(join(["http://127.0.0.1:1"], token, REQUEST, secrets.token_bytes, 5.0))
+        asyncio.run(join_cluster(["http://127.0.0.1:1"], token, REQUEST, secrets.token_bytes, 5.0))
 
 
 def test_find_authority_returns_the_ca_that_verifies_the_certificate(
     world: World, tmp_path: Path
 ) -> None:
     pair = {"certificate": world.server.certificate, "key": world.server.key}
-    assert find_authority(world.files(**pair, authorities=world.ca.path)) == (
+    assert find_ca_bundle(world.files(**pair, authorities=world.ca.path)) == (
         world.ca.path.read_bytes()
     )
     # This CA is for client certificates only, and the server's own CA is not configured.
-    assert find_authority(world.files(**pair, authorities=world.other.path)) == b""
-    certificate, key = ensure_pair(
+    assert find_ca_bundle(world.files(**pair, authorities=world.other.path)) == b""
+    certificate, key = ensure_key_pair(
         str(tmp_path / "auto"), "client", ["127.0.0.1"], validity_years=1, now=now_utc()
     )
-    own = find_authority(TlsFiles(certificate, key))
+    own = find_ca_bundle(TlsFiles(certificate, key))
     assert own == Path(certificate).read_bytes()
     # The self-signed certificate is enough for a joiner.
-    token = Token.parse(SHORT.pinned_to(own))
-    assert trusted(TlsFiles(certificate, key), own, token).authorities == own
+    token = ClusterToken.parse(SHORT.with_ca_pin(own))
+    assert trusted(TlsFiles(certificate, key), own, token).ca_bundle == own
 
 
 def _method(handler: Any, request_type: Any) -> grpc.RpcMethodHandler:
@@ -262,10 +270,12 @@ async def member(pair: TlsFiles, clients: Authority | None) -> AsyncIterator[str
         await server.stop(None)
 
 
-def joined(pair: TlsFiles, clients: Authority | None, token: Token, own: TlsFiles) -> JoinAnswer:
-    async def main() -> JoinAnswer:
+def joined(
+    pair: TlsFiles, clients: Authority | None, token: ClusterToken, own: TlsFiles
+) -> JoinResponse:
+    async def main() -> JoinResponse:
         async with member(pair, clients) as url:
-            return await join([url], token, REQUEST, secrets.token_bytes, 10.0, own)
+            return await join_cluster([url], token, REQUEST, secrets.token_bytes, 10.0, own)
 
     return asyncio.run(main())
 
@@ -274,15 +284,15 @@ def test_joining_works_under_mutual_tls(world: World) -> None:
     server = world.files(certificate=world.server.certificate, key=world.server.key)
     client = world.ca.issue("n2")
     own = world.files(certificate=client.certificate, key=client.key, authorities=world.ca.path)
-    token = Token.parse(SHORT.pinned_to(world.ca.path.read_bytes()))
+    token = ClusterToken.parse(SHORT.with_ca_pin(world.ca.path.read_bytes()))
     assert joined(server, world.ca, token, own).member_id == 2
     assert joined(server, world.ca, SHORT, own).member_id == 2
 
 
 def test_joining_through_a_self_signed_server_works_with_its_pin(tmp_path: Path) -> None:
     pair = TlsFiles(
-        *ensure_pair(str(tmp_path), "client", ["127.0.0.1"], validity_years=1, now=now_utc())
+        *ensure_key_pair(str(tmp_path), "client", ["127.0.0.1"], validity_years=1, now=now_utc())
     )
-    token = Token.parse(SHORT.pinned_to(Path(pair.certificate).read_bytes()))
-    own = TlsFiles(authorities=pair.certificate)
+    token = ClusterToken.parse(SHORT.with_ca_pin(Path(pair.certificate).read_bytes()))
+    own = TlsFiles(ca_bundle=pair.certificate)
     assert joined(pair, None, token, own).member_id == 2

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cluster.admission import Promoter, has_run
+from dqlite_py.cluster.admission import LearnerPromoter, has_served
 from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.replica.contract import Member
 from tests.kit.sim_cluster import SimCluster, SimReplica
@@ -33,7 +33,7 @@ class Served(SimReplica):
     """A simulated member that, like a server, publishes its URLs and promotes learners."""
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        promoter = Promoter(self.replica, given_up_after_s=GIVEN_UP_AFTER_S)
+        promoter = LearnerPromoter(self.replica, abandoned_after_s=GIVEN_UP_AFTER_S)
         return [*super().services(), promoter.run(), self._publish()]
 
     async def _live(self, work: Awaitable[None]) -> None:
@@ -45,11 +45,11 @@ class Served(SimReplica):
             # The power was cut just as the member submitted a job to a thread.
 
     async def _publish(self) -> None:
-        await self.replica.ready()
+        await self.replica.wait_ready()
         while True:
             try:
-                await self.replica.barrier()
-                if any(m.id == self.number and has_run(m) for m in self.replica.members()):
+                await self.replica.read_barrier()
+                if any(m.id == self.number and has_served(m) for m in self.replica.members()):
                     return
                 urls = (f"http://{self.name}:2379",)
                 await self.replica.update_member(self.number, name=self.name, client_urls=urls)

@@ -8,9 +8,14 @@ from random import Random
 import pytest
 
 from dqlite_py.cluster import beginning as origins
-from dqlite_py.cluster.beginning import Missed, Origin
+from dqlite_py.cluster.beginning import ClusterOrigin, MissingMember
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import MARK_FILE, MISSED_FILE, ORIGIN_FILE, DataDir
+from dqlite_py.journal.datadir import (
+    CLUSTER_ORIGIN_FILE,
+    DISK_ID_FILE,
+    MISSING_MEMBER_FILE,
+    DataDir,
+)
 from dqlite_py.replica.contract import Member
 from tests.kit.disk import PowerCut, SimulatedDisk
 
@@ -18,14 +23,16 @@ MEMBERS = (
     Member(2**64 - 1, "nä", ("http://a:1", "http://a:2"), ("http://a:3",), False),
     Member(7, "n2", ("http://b:1",), ("http://b:3",), False),
 )
-ORIGIN = Origin(2**64 - 2, MEMBERS, {2**64 - 1: b"a" * 16, 7: b"b" * 16}, by_certificate=True)
+ORIGIN = ClusterOrigin(
+    2**64 - 2, MEMBERS, {2**64 - 1: b"a" * 16, 7: b"b" * 16}, admits_by_certificate=True
+)
 
-MISSED = Missed(2**64 - 1, 5, (("http://a:1", "http://a:2"), ("http://b:1",)))
+MISSED = MissingMember(2**64 - 1, 5, (("http://a:1", "http://a:2"), ("http://b:1",)))
 
 READERS: dict[str, Callable[[DataDir], object]] = {
-    MARK_FILE: lambda datadir: origins.ensure_mark(datadir, Random(2).randbytes),
-    ORIGIN_FILE: origins.load_origin,
-    MISSED_FILE: origins.load_missed,
+    DISK_ID_FILE: lambda datadir: origins.ensure_disk_id(datadir, Random(2).randbytes),
+    CLUSTER_ORIGIN_FILE: origins.load_origin,
+    MISSING_MEMBER_FILE: origins.load_missing_member,
 }
 
 
@@ -36,26 +43,26 @@ def directory() -> tuple[SimulatedDisk, DataDir]:
 
 def written() -> tuple[SimulatedDisk, DataDir]:
     disk, datadir = directory()
-    origins.ensure_mark(datadir, Random(1).randbytes)
+    origins.ensure_disk_id(datadir, Random(1).randbytes)
     origins.store_origin(datadir, ORIGIN)
-    origins.store_missed(datadir, MISSED)
+    origins.store_missing_member(datadir, MISSED)
     return disk, datadir
 
 
 def test_the_files_round_trip() -> None:
     _, datadir = written()
     assert origins.load_origin(datadir) == ORIGIN
-    assert origins.load_missed(datadir) == MISSED
-    assert origins.ensure_mark(datadir, Random(2).randbytes) == Random(1).randbytes(16)
-    assert ORIGIN.place_of(b"b" * 16) == MEMBERS[1]
-    assert ORIGIN.place_of(b"c" * 16) is None
+    assert origins.load_missing_member(datadir) == MISSED
+    assert origins.ensure_disk_id(datadir, Random(2).randbytes) == Random(1).randbytes(16)
+    assert ORIGIN.member_with_disk(b"b" * 16) == MEMBERS[1]
+    assert ORIGIN.member_with_disk(b"c" * 16) is None
 
 
 def test_a_new_member_removes_its_bootstrap_files_but_keeps_the_origin() -> None:
     _, datadir = written()
-    assert origins.is_known(datadir)
-    origins.forget_the_way(datadir)
-    assert not origins.is_known(datadir)
+    assert origins.has_bootstrap_files(datadir)
+    origins.remove_bootstrap_files(datadir)
+    assert not origins.has_bootstrap_files(datadir)
     assert origins.load_origin(datadir) == ORIGIN
     origins.store_origin(datadir, None)
     assert origins.load_origin(datadir) is None
@@ -78,9 +85,9 @@ def test_a_returned_disk_id_survives_any_power_cut() -> None:
         disk.cut_power_at = disk.changes + cut
         told = None
         try:
-            told = origins.ensure_mark(datadir, Random(1).randbytes)
+            told = origins.ensure_disk_id(datadir, Random(1).randbytes)
         except PowerCut:
             assert cut < 11
         disk.crash()
-        found = origins.ensure_mark(DataDir.open(disk, "/d"), Random(2).randbytes)
+        found = origins.ensure_disk_id(DataDir.open(disk, "/d"), Random(2).randbytes)
         assert told in {None, found}

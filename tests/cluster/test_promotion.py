@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from dqlite_py.cluster.admission import STEADY_S, Promoter
+from dqlite_py.cluster.admission import MIN_STABLE_S, LearnerPromoter
 from dqlite_py.errors import LearnerNotReady, NotLeader, PeerFailed
 from dqlite_py.replica.contract import Member
 from tests.kit.loop import run_virtual
@@ -26,16 +26,18 @@ def learner(
     let_in: bool = False,
 ) -> Member:
     name, urls = f"n{member_id}", (f"http://p:{member_id}",)
-    return Member(member_id, name, urls, client_urls, True, stays_learner=stays, let_in=let_in)
+    return Member(
+        member_id, name, urls, client_urls, True, stays_learner=stays, is_self_joined=let_in
+    )
 
 
 def look_after(
-    replica: MemberListReplica, scene: Callable[[Promoter], Awaitable[None]]
+    replica: MemberListReplica, scene: Callable[[LearnerPromoter], Awaitable[None]]
 ) -> MemberListReplica:
     """Run a leader's promoter on virtual time until the scenario has finished."""
 
     async def main() -> None:
-        promoter = Promoter(cast(Any, replica), given_up_after_s=GIVEN_UP_S)
+        promoter = LearnerPromoter(cast(Any, replica), abandoned_after_s=GIVEN_UP_S)
         promoter.leadership_started(3)
         task = asyncio.ensure_future(promoter.run())
         await scene(promoter)
@@ -51,7 +53,7 @@ def test_learners_are_promoted_once_caught_up_and_only_while_leading() -> None:
     replica.records.append(learner(2))
     replica.raised = [LearnerNotReady(), NotLeader()]
 
-    async def scene(promoter: Promoter) -> None:
+    async def scene(promoter: LearnerPromoter) -> None:
         await replica.promotion.wait()
         promoter.leadership_stopped()
         await asyncio.sleep(1.0)
@@ -64,14 +66,14 @@ def test_learners_are_promoted_once_caught_up_and_only_while_leading() -> None:
 def test_a_learner_that_never_served_is_not_promoted() -> None:
     replica = MemberListReplica()
     replica.records.append(learner(2, client_urls=()))
-    asyncio.run(Promoter(cast(Any, replica)).promote_ready())
+    asyncio.run(LearnerPromoter(cast(Any, replica)).promote_ready_learners())
     assert replica.promoted == []
 
 
 def test_a_permanent_learner_is_not_promoted() -> None:
     replica = MemberListReplica()
     replica.records += [learner(2, stays=True), learner(3)]
-    asyncio.run(Promoter(cast(Any, replica)).promote_ready())
+    asyncio.run(LearnerPromoter(cast(Any, replica)).promote_ready_learners())
     assert replica.promoted == [3]
 
 
@@ -79,7 +81,7 @@ def test_a_learner_that_is_not_ready_does_not_block_another() -> None:
     replica = MemberListReplica()
     replica.records += [learner(2), learner(3)]
     replica.raised = [LearnerNotReady()]
-    asyncio.run(Promoter(cast(Any, replica)).promote_ready())
+    asyncio.run(LearnerPromoter(cast(Any, replica)).promote_ready_learners())
     assert replica.promoted == [3]
 
 
@@ -87,14 +89,14 @@ def test_a_flapping_learner_is_not_promoted_until_it_is_stable() -> None:
     replica = MemberListReplica()
     replica.records.append(learner(2))
 
-    async def scene(_: Promoter) -> None:
+    async def scene(_: LearnerPromoter) -> None:
         for _ in range(10):
             replica.away = {2}
-            await asyncio.sleep(STEADY_S / 2)
+            await asyncio.sleep(MIN_STABLE_S / 2)
             replica.away = set()
-            await asyncio.sleep(STEADY_S / 2)
+            await asyncio.sleep(MIN_STABLE_S / 2)
         assert replica.promoted == []
-        await asyncio.sleep(STEADY_S)
+        await asyncio.sleep(MIN_STABLE_S)
         assert replica.promoted == [2]
 
     look_after(replica, scene)
@@ -103,13 +105,13 @@ def test_a_flapping_learner_is_not_promoted_until_it_is_stable() -> None:
 def test_an_older_member_without_the_ping_call_counts_as_alive() -> None:
     replica = MemberListReplica()
     replica.records.append(learner(2))
-    promoter = Promoter(cast(Any, replica))
+    promoter = LearnerPromoter(cast(Any, replica))
 
     async def unknown(_: bytes) -> bytes:
         raise PeerFailed(detail="unknown call")
 
     replica.calls = dict.fromkeys(replica.calls, unknown)
-    asyncio.run(promoter.promote_ready())
+    asyncio.run(promoter.promote_ready_learners())
     assert replica.promoted == [2]
 
 
@@ -126,7 +128,7 @@ def test_an_abandoned_join_is_removed_but_a_member_added_by_an_operator_is_not(
     replica.away = {2, 3, 5}
     replica.raised = [NotLeader()]
 
-    async def scene(_: Promoter) -> None:
+    async def scene(_: LearnerPromoter) -> None:
         await asyncio.sleep(GIVEN_UP_S - 1.0)
         assert replica.removed == []
         await asyncio.sleep(2.0)
@@ -144,7 +146,7 @@ def test_a_responding_witness_is_promoted_without_client_urls() -> None:
     replica.records.append(replace(learner(2, (), let_in=True), is_witness=True))
     replica.away.add(2)
 
-    async def scene(_: Promoter) -> None:
+    async def scene(_: LearnerPromoter) -> None:
         await asyncio.sleep(10.0)
         assert replica.promoted == []
         replica.away.clear()

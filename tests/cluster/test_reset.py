@@ -9,18 +9,23 @@ from random import Random
 import pytest
 
 from dqlite_py.cluster import beginning, reset, tokens
-from dqlite_py.cluster.beginning import Origin, founding_member, load_origin, store
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.beginning import (
+    ClusterOrigin,
+    founder_state,
+    load_origin,
+    store_initial_state,
+)
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.log_writer import AppendBatch
-from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, HardState, encode_conf_change
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.member_changes import ChangeContext, encode_context
+from dqlite_py.replica.member_changes import MemberChangeContext, encode_change_context
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_STORAGE
 
@@ -39,7 +44,7 @@ class SmallStorage:
     def open(
         disk: SimulatedDisk,
         path: str,
-        manifest: Manifest,
+        manifest: LogManifest,
         _limits: object = None,
         *,
         create: bool = True,
@@ -51,12 +56,12 @@ class SmallStorage:
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(beginning, "RaftStorage", SmallStorage)
     monkeypatch.setattr(reset, "RaftStorage", SmallStorage)
-    monkeypatch.setattr(tokens, "KEY_ROUNDS", 1)
+    monkeypatch.setattr(tokens, "PBKDF2_ROUNDS", 1)
 
 
 def added(member: Member) -> ConfChange:
     kind = ConfChangeKind.ADD_LEARNER_NODE if member.is_learner else ConfChangeKind.ADD_NODE
-    return ConfChange(kind, member.id, encode_context(ChangeContext(b"", member, "")))
+    return ConfChange(kind, member.id, encode_change_context(MemberChangeContext(b"", member, "")))
 
 
 def survivor(
@@ -67,8 +72,8 @@ def survivor(
 ) -> str:
     """Write a member's data whose log ends in uncommitted entries; return the directory."""
     datadir = DataDir.open(disk, "data")
-    origin = Origin(OLD, MEMBERS, {1: b"mark"}, by_certificate=True)
-    store(datadir, disk, founding_member(own, origin, Token.parse("secret")))
+    origin = ClusterOrigin(OLD, MEMBERS, {1: b"mark"}, admits_by_certificate=True)
+    store_initial_state(datadir, disk, founder_state(own, origin, ClusterToken.parse("secret")))
     manifest = manifests.load(disk, "data")
     assert manifest is not None
     storage = SmallStorage.open(disk, datadir.raft_path, manifest)
@@ -86,9 +91,9 @@ def survivor(
 def judge(disk: SimulatedDisk) -> bool:
     """Check that the directory is consistent, and return whether it has been reset."""
     datadir = DataDir.open(disk, "data")
-    reset.finish(datadir, disk)
-    assert not reset.finish(datadir, disk)
-    found = reset.examine(datadir, disk)
+    reset.finish_interrupted_reset(datadir, disk)
+    assert not reset.finish_interrupted_reset(datadir, disk)
+    found = reset.inspect_survivor(datadir, disk)
     origin, manifest = load_origin(datadir), manifests.load(disk, "data")
     assert origin is not None
     assert manifest is not None
@@ -96,20 +101,20 @@ def judge(disk: SimulatedDisk) -> bool:
     is_new = found.identity.cluster_id != OLD
     assert origin.cluster_id == found.identity.cluster_id
     assert catalogs.decode(manifest.payload).cluster_id == found.identity.cluster_id
-    assert origin.by_certificate
+    assert origin.admits_by_certificate
     storage = SmallStorage.open(disk, "data/raft", manifest)
     kept = storage.entries(3, LAST + 1, 1 << 20)
     assert [entry.data for entry in kept] == [b"%d" % index for index in range(3, LAST + 1)]
     storage.close()
     if is_new:
-        assert found.others == ()
+        assert found.other_members == ()
         assert found.committed_index == found.last_index > LAST
-        assert reset.former_clusters(datadir) == {OLD}
-        assert reset.is_flagged(datadir)
+        assert reset.former_cluster_ids(datadir) == {OLD}
+        assert reset.has_reset_flag(datadir)
     else:
-        assert found.others == (*MEMBERS[1:], LATER)
+        assert found.other_members == (*MEMBERS[1:], LATER)
         assert (found.committed_index, found.last_index) == (COMMITTED, LAST)
-        assert not reset.is_flagged(datadir)
+        assert not reset.has_reset_flag(datadir)
     return is_new
 
 
@@ -120,7 +125,7 @@ def test_power_cuts_at_any_moment_leave_the_old_cluster_or_the_new_one() -> None
         datadir = DataDir.open(disk, survivor(disk))
         disk.cut_power_at = disk.changes + cut
         try:
-            reset.reset(datadir, disk, Random(cut).randbytes)
+            reset.reset_to_single_member(datadir, disk, Random(cut).randbytes)
         except PowerCut:
             disk.crash()
         else:
@@ -135,7 +140,7 @@ def test_power_cuts_at_any_moment_leave_the_old_cluster_or_the_new_one() -> None
 
 
 def removal(member_id: int) -> ConfChange:
-    nobody = encode_context(ChangeContext(b"", None, ""))
+    nobody = encode_change_context(MemberChangeContext(b"", None, ""))
     return ConfChange(ConfChangeKind.REMOVE_NODE, member_id, nobody)
 
 
@@ -143,9 +148,9 @@ def removal(member_id: int) -> ConfChange:
 def test_an_uncommitted_removal_is_discarded(removed: tuple[int, ...]) -> None:
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, survivor(disk, doubtful=map(removal, removed)))
-    assert reset.examine(datadir, disk).others == (*MEMBERS[1:], LATER)
-    reset.reset(datadir, disk, Random(1).randbytes)
-    after = reset.examine(datadir, disk)
+    assert reset.inspect_survivor(datadir, disk).other_members == (*MEMBERS[1:], LATER)
+    reset.reset_to_single_member(datadir, disk, Random(1).randbytes)
+    after = reset.inspect_survivor(datadir, disk)
     assert after.members == MEMBERS[:1]
     assert after.committed_index == after.last_index
     manifest = manifests.load(disk, "data")
@@ -160,26 +165,28 @@ def test_an_uncommitted_removal_is_discarded(removed: tuple[int, ...]) -> None:
 def test_a_surviving_learner_becomes_the_voter() -> None:
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, survivor(disk, LATER))
-    before = reset.examine(datadir, disk)
-    assert before.own == LATER
-    reset.reset(datadir, disk, Random(1).randbytes)
-    after = reset.examine(datadir, disk)
+    before = reset.inspect_survivor(datadir, disk)
+    assert before.own_member == LATER
+    reset.reset_to_single_member(datadir, disk, Random(1).randbytes)
+    after = reset.inspect_survivor(datadir, disk)
     assert after.members == (replace(LATER, is_learner=False),)
 
 
 def test_a_member_that_was_removed_or_never_had_data_is_refused() -> None:
     disk = SimulatedDisk(Random(1))
     removal = ConfChange(
-        ConfChangeKind.REMOVE_NODE, 1, encode_context(ChangeContext(b"", None, ""))
+        ConfChangeKind.REMOVE_NODE, 1, encode_change_context(MemberChangeContext(b"", None, ""))
     )
     datadir = DataDir.open(disk, survivor(disk, more=[removal]))
     with pytest.raises(StartRefused, match="was removed"):
-        reset.examine(datadir, disk)
+        reset.inspect_survivor(datadir, disk)
     datadir.close()
 
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, "data")
-    identity = reset.Identity(OLD, 4, "n4")
-    store(datadir, disk, beginning.joining_member(identity, MEMBERS, Token.parse("secret")))
+    identity = reset.MemberIdentity(OLD, 4, "n4")
+    store_initial_state(
+        datadir, disk, beginning.joiner_state(identity, MEMBERS, ClusterToken.parse("secret"))
+    )
     with pytest.raises(StartRefused, match="never got"):
-        reset.examine(datadir, disk)
+        reset.inspect_survivor(datadir, disk)

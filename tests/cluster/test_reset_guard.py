@@ -8,48 +8,63 @@ from dataclasses import replace
 
 import pytest
 
-from dqlite_py.cluster.reset import Survivor
-from dqlite_py.cluster.tokens import Token
-from dqlite_py.journal.datadir import Identity
+from dqlite_py.cluster.reset import SurvivingMember
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.journal.datadir import MemberIdentity
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.log_extent import LogExtent
 from dqlite_py.server import survivors
-from dqlite_py.server.survivors import Probe, Prober, State, objection_to_reset
+from dqlite_py.server.survivors import (
+    MemberProber,
+    MemberProbeResult,
+    ProbeOutcome,
+    reset_refusal_reason,
+)
 from dqlite_py.system.network import TcpNetwork
 from tests.integration.test_lost_majority import reset
 from tests.kit.processes import Cluster
 
-OWN = Identity(7, 1, "n1")
+OWN = MemberIdentity(7, 1, "n1")
 SERVERS = [Member(number, f"n{number}", ("http://peer",), (), False) for number in (1, 2, 3, 4)]
 WITNESS = replace(SERVERS[2], name="w", is_witness=True)
 WITH_WITNESS = [*SERVERS[:2], WITNESS]
 
 
-def running(member: Member, last: int, term: int = 2, start: int = 1) -> Probe:
-    return Probe(member, "url", State.RUNNING, log=LogExtent(start, 2, last, term))
+def running(member: Member, last: int, term: int = 2, start: int = 1) -> MemberProbeResult:
+    return MemberProbeResult(
+        member, "url", ProbeOutcome.RUNNING, log_extent=LogExtent(start, 2, last, term)
+    )
 
 
 @pytest.mark.parametrize(
     ("members", "probe", "expected"),
     [
-        (SERVERS, Probe(SERVERS[1], "url", State.UNREACHABLE), ""),
+        (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.UNREACHABLE), ""),
         (SERVERS, running(SERVERS[1], 50), ""),
         (SERVERS, running(SERVERS[1], 90, term=1), ""),
         (SERVERS, running(SERVERS[1], 51), "Stop n2 and run --cluster-reset there"),
         (SERVERS, running(SERVERS[1], 40, term=3), "Stop n2 and run --cluster-reset there"),
-        (SERVERS, Probe(SERVERS[1], "url", State.RUNNING), "older version"),
-        (SERVERS, Probe(SERVERS[1], "url", State.UNIDENTIFIED, "expired"), "url: expired"),
-        (SERVERS, Probe(SERVERS[1], "url", State.MOVED_ON), "no longer a member"),
+        (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.RUNNING), "older version"),
+        (
+            SERVERS,
+            MemberProbeResult(SERVERS[1], "url", ProbeOutcome.UNIDENTIFIED, "expired"),
+            "url: expired",
+        ),
+        (
+            SERVERS,
+            MemberProbeResult(SERVERS[1], "url", ProbeOutcome.REPORTS_REMOVAL),
+            "no longer a member",
+        ),
         (SERVERS[:3], running(SERVERS[1], 10), "no reset is needed"),
         (WITH_WITNESS, running(WITNESS, 90, start=50), "no reset is needed"),
         (WITH_WITNESS, running(WITNESS, 90, start=51), "Otherwise stop the witness"),
-        (WITH_WITNESS, Probe(WITNESS, "url", State.RUNNING), "stop the witness"),
+        (WITH_WITNESS, MemberProbeResult(WITNESS, "url", ProbeOutcome.RUNNING), "stop the witness"),
     ],
 )
 def test_the_refusal_names_the_step_that_applies(
-    members: list[Member], probe: Probe, expected: str
+    members: list[Member], probe: MemberProbeResult, expected: str
 ) -> None:
-    objection = objection_to_reset(Survivor(OWN, 50, 2, 48, tuple(members)), [probe])
+    objection = reset_refusal_reason(SurvivingMember(OWN, 50, 2, 48, tuple(members)), [probe])
     assert expected in objection
     assert bool(objection) == bool(expected)
 
@@ -58,14 +73,14 @@ def test_the_refusal_names_the_step_that_applies(
 def test_a_port_that_accepts_connections_counts_as_alive(
     scheme: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(survivors, "TIMEOUT_S", 0.5)
-    prober = Prober(OWN, Token.parse("secret"), TcpNetwork())
+    monkeypatch.setattr(survivors, "PROBE_TIMEOUT_S", 0.5)
+    prober = MemberProber(OWN, ClusterToken.parse("secret"), TcpNetwork())
     with socket.socket() as port:
         port.bind(("127.0.0.1", 0))
         member = replace(SERVERS[1], peer_urls=(f"{scheme}://127.0.0.1:{port.getsockname()[1]}",))
-        assert asyncio.run(prober.probe_all([member], {}))[0].state is State.UNREACHABLE
+        assert asyncio.run(prober.probe_all([member], {}))[0].state is ProbeOutcome.UNREACHABLE
         port.listen()
-        assert asyncio.run(prober.probe_all([member], {}))[0].state is State.UNIDENTIFIED
+        assert asyncio.run(prober.probe_all([member], {}))[0].state is ProbeOutcome.UNIDENTIFIED
 
 
 @pytest.mark.long

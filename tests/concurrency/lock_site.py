@@ -10,16 +10,16 @@ from typing import Any
 
 from dqlite_py.api import concurrency, kv, lease, watch
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Call, Route, table
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.api.routes import CallContext, Route, routes_by_path
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.service import KvService
-from dqlite_py.lease.service import LeaseService, LeaseTables
+from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import lock_pb2 as lock
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
-from dqlite_py.watch.history import History
+from dqlite_py.watch.history import HistoryReader
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
@@ -36,8 +36,8 @@ class Calls:
     def __init__(self, routes: dict[str, Route]) -> None:
         self.routes = routes
 
-    async def call(self, path: str, request: Any, caller: Call | None = None) -> Any:
-        return await self.routes[path].handler(request, caller or Call())
+    async def call(self, path: str, request: Any, caller: CallContext | None = None) -> Any:
+        return await self.routes[path].handler(request, caller or CallContext())
 
     async def grant(self, lease_id: int, ttl_s: int = 60) -> None:
         await self.call(
@@ -84,7 +84,7 @@ class Calls:
             seen.append(told.kv.value)
 
         handler = self.routes["/v3electionpb.Election/Observe"].handler
-        await handler(election.LeaderRequest(name=name), send, Call())
+        await handler(election.LeaderRequest(name=name), send, CallContext())
 
     async def put(self, key: bytes, lease_id: int = 0) -> rpc.PutResponse:
         request = rpc.PutRequest(key=key, lease=lease_id)
@@ -107,28 +107,28 @@ class Stack:
     """The services on one replica that locks are made of."""
 
     def __init__(
-        self, replica: ReplicaPort, machine: EtcdMachine, keys: KvService | None = None
+        self, replica: ReplicaPort, machine: EtcdStateMachine, keys: KvService | None = None
     ) -> None:
         rng = random.Random(1)
         self.leases = LeaseService(
             replica,
-            LeaseTables(replica, machine),
+            LeaseStore(replica, machine),
             rng,
             asyncio.get_running_loop().time,
             election_timeout_s=ELECTION_TIMEOUT_S,
         )
-        self.hub = WatchHub(replica, machine, History(), WatchLimits(), rng)
-        machine.subscribe(self.hub.advanced)
+        self.hub = WatchHub(replica, machine, HistoryReader(), WatchLimits(), rng)
+        machine.subscribe_revision(self.hub.on_revision)
         headers = HeaderFiller(replica)
         self.kv = keys or KvService(replica, machine)
-        served = table(
+        served = routes_by_path(
             [
                 *kv.routes(self.kv, headers),
                 *lease.routes(self.leases, headers),
                 *watch.routes(self.hub),
             ]
         )
-        self.calls = Calls(served | table(concurrency.routes(served)))
+        self.calls = Calls(served | routes_by_path(concurrency.routes(served)))
 
     def running(self) -> list[Coroutine[Any, Any, None]]:
         return [self.leases.run(), self.hub.run()]
@@ -139,7 +139,7 @@ class Site:
 
     def __init__(self, group: asyncio.TaskGroup) -> None:
         self.group = group
-        self.machine = EtcdMachine()
+        self.machine = EtcdStateMachine()
         self.replica = SingleReplica(self.machine)
         self.stack = Stack(self.replica, self.machine)
         self.calls = self.stack.calls

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.concurrency.lock_site import QUIET_S, Site, on_one_member
 
 
-def text_of(raised: pytest.ExceptionInfo[Refused]) -> str:
+def text_of(raised: pytest.ExceptionInfo[GrpcError]) -> str:
     assert raised.value.code is Code.UNKNOWN
     return raised.value.text
 
@@ -49,11 +49,11 @@ def test_a_leader_proclaims_and_nobody_else_does() -> None:
         found = await calls.leader(b"e")
         assert (found.value, found.create_revision, found.lease) == (b"second", leader.rev, 1)
         stale = election.LeaderKey(name=b"e", key=leader.key, rev=leader.rev + 1, lease=1)
-        with pytest.raises(Refused) as raised:
+        with pytest.raises(GrpcError) as raised:
             await calls.proclaim(stale, b"no")
         assert text_of(raised) == "election: not leader"
         for call in (calls.proclaim(None, b"no"), calls.resign(None)):
-            with pytest.raises(Refused) as raised:
+            with pytest.raises(GrpcError) as raised:
                 await call
             assert text_of(raised) == '"leader" field must be provided'
         assert (await calls.leader(b"e")).value == b"second"
@@ -74,10 +74,10 @@ def test_a_leader_may_have_a_large_value(size_bytes: int) -> None:
 
 def test_an_election_without_a_leader_says_so() -> None:
     async def scene(site: Site) -> None:
-        with pytest.raises(Refused) as raised:
+        with pytest.raises(GrpcError) as raised:
             await site.calls.leader(b"e")
         assert text_of(raised) == "election: no leader"
-        with pytest.raises(Refused) as raised:
+        with pytest.raises(GrpcError) as raised:
             await site.calls.campaign(b"e", 404, b"x")
         assert text_of(raised) == "etcdserver: requested lease not found"
 
@@ -114,7 +114,7 @@ def test_a_candidate_whose_lease_has_ended_does_not_lead() -> None:
         await asyncio.sleep(QUIET_S)
         await calls.revoke(2)
         await calls.resign(leader)
-        with pytest.raises(Refused) as raised:
+        with pytest.raises(GrpcError) as raised:
             await waiting
         assert text_of(raised) == "election: not leader"
 
@@ -184,12 +184,12 @@ def test_an_observer_goes_on_after_compaction_and_repeats_nothing() -> None:
         def never(query: Any) -> Any:
             raise errors.ReadInterrupted
 
-        site.replica.read_now, now = never, site.replica.read_now  # type: ignore[method-assign]
+        site.replica.read_inline, now = never, site.replica.read_inline  # type: ignore[method-assign]
         site.replica.read = late  # type: ignore[method-assign]
         await calls.proclaim(leader, b"lost")
         newest = await calls.proclaim(leader, b"two")
         await compact(rpc.CompactionRequest(revision=newest.header.revision))
-        site.replica.read_now, site.replica.read = now, read  # type: ignore[method-assign]
+        site.replica.read_inline, site.replica.read = now, read  # type: ignore[method-assign]
         held.set()
         await asyncio.sleep(QUIET_S)
         await calls.proclaim(leader, b"three")

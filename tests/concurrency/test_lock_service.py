@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.api.routes import Call
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.api.routes import CallContext
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import lock_pb2 as lock
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.concurrency.lock_site import QUIET_S, Site, on_one_member
@@ -72,7 +72,7 @@ def test_each_waiter_watches_the_one_before_it_only() -> None:
         await calls.unlock(b"l/2")
         await asyncio.sleep(QUIET_S)
         # Its turn has come, and it learns that its lease had ended.
-        with pytest.raises(Refused, match="mutex: session is expired"):
+        with pytest.raises(GrpcError, match="mutex: session is expired"):
             contenders[2].result()
         assert [task.done() for task in contenders[3:]] == [True, False]
 
@@ -107,13 +107,13 @@ def test_who_brings_no_lease_is_given_one_of_a_minute() -> None:
 
 def test_errors_are_etcds_with_the_code_that_its_inner_client_gives_them() -> None:
     async def scene(site: Site) -> None:
-        with pytest.raises(Refused) as unknown:
+        with pytest.raises(GrpcError) as unknown:
             await site.calls.lock(b"l", 404)
         assert (unknown.value.code, unknown.value.text) == (
             Code.UNKNOWN,
             "etcdserver: requested lease not found",
         )
-        with pytest.raises(Refused) as empty:
+        with pytest.raises(GrpcError) as empty:
             await site.calls.unlock(b"")
         assert (empty.value.code, empty.value.text) == (
             Code.UNKNOWN,
@@ -182,7 +182,7 @@ def test_a_key_that_was_made_anew_is_not_deleted_by_who_gives_the_old_one_up() -
         await calls.unlock(b"l/2")
         await calls.put(b"l/2")
         await calls.unlock(b"l/1")
-        with pytest.raises(Refused, match="mutex: session is expired"):
+        with pytest.raises(GrpcError, match="mutex: session is expired"):
             await waiting
 
     on_one_member(scene)
@@ -252,7 +252,7 @@ def test_a_wait_outlives_compaction_and_other_names() -> None:
 
 def test_a_wait_does_not_ask_for_a_leader_all_the_time() -> None:
     async def scene(site: Site) -> None:
-        call = Call({"hasleader": "true"})
+        call = CallContext({"hasleader": "true"})
         await site.calls.grant(1)
         request = lock.LockRequest(name=b"l", lease=1)
         assert (await site.calls.call("/v3lockpb.Lock/Lock", request, call)).key == b"l/1"

@@ -16,8 +16,8 @@ from django.core.exceptions import ImproperlyConfigured  # noqa: E402
 from django.db import IntegrityError, OperationalError, connections, transaction  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
-from dqlite_py.client.transaction import Transaction  # noqa: E402
-from dqlite_py.django.client import DatabaseClient, url_of  # noqa: E402
+from dqlite_py.client.transaction import ClientTransaction  # noqa: E402
+from dqlite_py.django.client import DatabaseClient, connection_url  # noqa: E402
 from tests.kit.fake_sql import FakeSql  # noqa: E402
 
 SHOP = {"ENGINE": "dqlite_py.django", "NAME": "shop"}
@@ -75,13 +75,13 @@ def test_a_block_is_undone_with_a_savepoint_that_it_set_in_sql(shop: Any) -> Non
 def test_a_block_fails_if_its_transaction_was_lost_in_an_inner_block(
     shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def interrupted(_self: Transaction) -> None:
+    async def interrupted(_self: ClientTransaction) -> None:
         raise TimeoutError
 
     with pytest.raises(OperationalError), transaction.atomic():
         put(shop, "lamp")
         with pytest.raises(TimeoutError), transaction.atomic(), monkeypatch.context() as patch:
-            patch.setattr(Transaction, "result", interrupted)
+            patch.setattr(ClientTransaction, "result", interrupted)
             put(shop, "chair")
     assert names(shop) == []
 
@@ -94,7 +94,7 @@ def test_an_interrupted_commit_leaves_the_connection_in_autocommit(
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt), transaction.atomic():
         put(shop, "lamp")
-        patch.setattr(Transaction, "commit", interrupted)
+        patch.setattr(ClientTransaction, "commit", interrupted)
     put(shop, "chair")
     assert names(connections["other"]) == ["chair"]
 
@@ -224,7 +224,7 @@ def test_an_unknown_transaction_mode_is_refused(shop: Any) -> None:
     ],
 )
 def test_hosts_with_and_without_ports(host: str, port: Any, expected: str) -> None:
-    assert url_of({"HOST": host, "PORT": port, "NAME": "my shop"}) == expected
+    assert connection_url({"HOST": host, "PORT": port, "NAME": "my shop"}) == expected
 
 
 def test_dbshell_passes_all_settings_and_keeps_the_password_off_the_command_line() -> None:

@@ -252,7 +252,7 @@ def test_starting_and_stopping_leaks_neither_thread_nor_file(tmp_path: Path) -> 
 def test_start_errors_are_raised_to_the_caller(
     tmp_path: Path, alone: dqlite_py.Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "STOP_LIMIT_S", 0.1)  # for a node that is still joining
+    monkeypatch.setattr(server, "STOP_TIMEOUT_S", 0.1)  # for a node that is still joining
     with pytest.raises(DataDirInUse):
         node(tmp_path).start()
     (taken,) = alone._config.member.listen_client_urls
@@ -287,7 +287,7 @@ def test_a_failure_is_reported_to_the_application(tmp_path: Path, has_callback: 
     assert member is not None
     assert member._loop is not None
     error = DiskFailed(path="wal", detail="made up")
-    member._loop.call_soon_threadsafe(member.directory._env.tasks.fail, error)
+    member._loop.call_soon_threadsafe(member.databases._env.tasks.fail, error)
     eventually(lambda: not member._thread.is_alive(), "the member ends")
     with pytest.raises(dqlite_py.OperationalError):
         connection.execute("SELECT 1")

@@ -14,13 +14,13 @@ from typing import Any, cast
 
 import pytest
 
-from dqlite_py.api.routes import Access, Call, Route, Send, route
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
 from dqlite_py.client.exceptions import OperationalError, TransactionLost
-from dqlite_py.client.rows import Rows
-from dqlite_py.client.session import Transaction
-from dqlite_py.client.wire import QUERY, TRANSACT, Stream
+from dqlite_py.client.rows import ResultSet
+from dqlite_py.client.session import ClientTransaction
+from dqlite_py.client.wire import QUERY_RPC, TRANSACT_RPC, CallStream
 from dqlite_py.embedded.thread import MemberThread
-from dqlite_py.embedded.wire import AsyncInsideWire
+from dqlite_py.embedded.wire import AsyncInProcessTransport
 from dqlite_py.pb import sql_pb2
 
 PIECES = 6
@@ -34,19 +34,21 @@ class Member:
         self._thread = Thread(target=self._loop.run_forever)
         self._thread.start()
         self.routes: dict[str, Route] = {
-            TRANSACT.path: route(TRANSACT.path, self._transact, Access.ANYBODY),
-            QUERY.path: route(QUERY.path, self._query, Access.ANYBODY),
+            TRANSACT_RPC.path: make_route(TRANSACT_RPC.path, self._transact, Access.PUBLIC),
+            QUERY_RPC.path: make_route(QUERY_RPC.path, self._query, Access.PUBLIC),
         }
 
     def submit(self, work: Coroutine[Any, Any, Any]) -> Future[Any]:
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
-    async def _transact(self, requests: AsyncIterator[Any], send: Send, _call: Call) -> None:
+    async def _transact(
+        self, requests: AsyncIterator[Any], send: SendResponse, _call: CallContext
+    ) -> None:
         async for request in requests:
             result = sql_pb2.Result(columns=[sql_pb2.Column(name=request.execute.sql)])
             await send(sql_pb2.TransactResponse(result=result, open=True))
 
-    async def _query(self, _request: Any, send: Send, _call: Call) -> None:
+    async def _query(self, _request: Any, send: SendResponse, _call: CallContext) -> None:
         for number in range(PIECES):
             row = sql_pb2.Row(values=[sql_pb2.Value(integer=number)])
             await send(sql_pb2.QueryResponse(rows=[row]))
@@ -70,15 +72,17 @@ async def give_up(work: Coroutine[Any, Any, Any]) -> None:
 def play(scene: Any) -> None:
     member = Member()
     try:
-        asyncio.run(scene(AsyncInsideWire(cast("MemberThread", member))))
+        asyncio.run(scene(AsyncInProcessTransport(cast("MemberThread", member))))
     finally:
         member.end()
 
 
 def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
-    async def scene(wire: AsyncInsideWire) -> None:
-        stream: Stream = await wire.converse(TRANSACT, (), ())
-        transaction = Transaction(cast("Any", None), sql_pb2.TransactRequest.Begin(), stream, 0)
+    async def scene(wire: AsyncInProcessTransport) -> None:
+        stream: CallStream = await wire.open_bidi_stream(TRANSACT_RPC, (), ())
+        transaction = ClientTransaction(
+            cast("Any", None), sql_pb2.TransactRequest.Begin(), stream, 0
+        )
 
         async def execute(sql: str) -> sql_pb2.Result:
             request = sql_pb2.TransactRequest(execute=sql_pb2.Statement(sql=sql))
@@ -95,11 +99,13 @@ def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
 
 
 def test_a_fetch_after_a_cancelled_one_fails_instead_of_skipping_rows() -> None:
-    async def scene(wire: AsyncInsideWire) -> None:
-        rows = Rows(stream=await wire.listen(QUERY, sql_pb2.QueryRequest(), ()))
-        assert await rows.take(1) == [(0,)]
-        await give_up(rows.take(1))
+    async def scene(wire: AsyncInProcessTransport) -> None:
+        rows = ResultSet(
+            stream=await wire.open_server_stream(QUERY_RPC, sql_pb2.QueryRequest(), ())
+        )
+        assert await rows.fetch(1) == [(0,)]
+        await give_up(rows.fetch(1))
         with pytest.raises(OperationalError, match="broke off"):
-            await rows.take()
+            await rows.fetch()
 
     play(scene)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dqlite_py.http.h2.connection import Connection
-from dqlite_py.http.h2.sender import Stream
+from dqlite_py.http.h2.connection import H2Connection
+from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.h2.settings import H2Limits
 from tests.kit import raw_h2 as h2
 from tests.kit.raw_h2 import Frame
@@ -18,23 +18,23 @@ OK_TRAILERS = ((b"grpc-status", b"0"),)
 class Recorder:
     """An ``H2EventHandler`` that records the connection's events."""
 
-    requests: list[Stream] = field(default_factory=list)
+    requests: list[H2Stream] = field(default_factory=list)
     bodies: list[tuple[int, bytes, bool]] = field(default_factory=list)
     resets: list[tuple[int, int]] = field(default_factory=list)
     pongs: list[bytes] = field(default_factory=list)
     end: tuple[int, str] | None = None
 
-    def request(self, stream: Stream) -> None:
+    def on_request(self, stream: H2Stream) -> None:
         self.requests.append(stream)
-        stream.call = RecordedCall(self, stream.id)
+        stream.handler = RecordedCall(self, stream.id)
 
-    def reset(self, stream: Stream, code: int) -> None:
+    def on_stream_reset(self, stream: H2Stream, code: int) -> None:
         self.resets.append((stream.id, int(code)))
 
-    def pong(self, payload: bytes) -> None:
+    def on_ping_ack(self, payload: bytes) -> None:
         self.pongs.append(payload)
 
-    def broken(self, code: int, reason: str) -> None:
+    def on_connection_failed(self, code: int, reason: str) -> None:
         self.end = (int(code), reason)
 
 
@@ -45,10 +45,10 @@ class RecordedCall:
     seen: Recorder
     stream_id: int
 
-    def body(self, data: bytes, *, ended: bool) -> None:
+    def on_body(self, data: bytes, *, ended: bool) -> None:
         self.seen.bodies.append((self.stream_id, data, ended))
 
-    def drained(self) -> None:
+    def on_drained(self) -> None:
         """Do nothing: this handler never waits to send."""
 
 
@@ -59,7 +59,7 @@ class Conversation:
         self.seen = Recorder()
         self.limits = limits or H2Limits()
         self.now_s = 1_000.0
-        self.connection = Connection(self.limits, self.seen, self.now_s)
+        self.connection = H2Connection(self.limits, self.seen, self.now_s)
         self._rest = b""
         if opened:
             self.first = self.say(h2.PREFACE + h2.settings())
@@ -72,22 +72,22 @@ class Conversation:
     def hear(self) -> list[Frame]:
         """Return the frames that the server has to send now."""
         found: list[Frame] = []
-        while data := self.connection.take():
+        while data := self.connection.data_to_send():
             frames, self._rest = h2.parse(self._rest + data)
             found += frames
-            if not self.connection.dead:
-                self.connection.pump()
+            if not self.connection.is_closed:
+                self.connection.send_queued_data()
         assert not self._rest, "half a frame was sent"
         return found
 
-    def stream(self, stream_id: int) -> Stream:
+    def stream(self, stream_id: int) -> H2Stream:
         return self.connection.streams[stream_id]
 
     def answer(self, stream_id: int, body: bytes = b"answer") -> list[Frame]:
         """Make the server send a complete response on a stream, and return the frames sent."""
         encode = self.connection.encoder.encode
         stream = self.stream(stream_id)
-        self.connection.respond(stream, encode(OK_HEAD), body, encode(OK_TRAILERS))
+        self.connection.send_response(stream, encode(OK_HEAD), body, encode(OK_TRAILERS))
         return self.hear()
 
     def body_of(self, stream_id: int) -> bytes:

@@ -72,7 +72,7 @@ KINDS: dict[str, Callable[[Random], int]] = {"octets": octets, "frames": frames,
 
 def _end(owner: Owner, *, whole: bool) -> None:
     """Respond on all open streams, open all windows, and check that every response is sent."""
-    if owner.end is None and not owner.connection.owes_since_s and whole:
+    if owner.end is None and not owner.connection.incomplete_since_s and whole:
         owner.finish()
         owner.step(b"")
         wide = [0, *owner.open]
@@ -88,8 +88,8 @@ def _end(owner: Owner, *, whole: bool) -> None:
     owner.send()
     owner.step(h2.ping())
     assert not owner.connection.streams
-    assert not owner.connection.sender.held_bytes
-    assert not owner.connection.sender.untaken_bytes
+    assert not owner.connection.sender.queued_bytes
+    assert not owner.connection.sender.unary_backlog_bytes
 
 
 def converse(kind: str, seed: int, number: int) -> int:

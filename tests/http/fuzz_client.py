@@ -115,9 +115,9 @@ def client(draw: Random) -> int:
     limits = H2Limits(
         stream_window_bytes=draw.choice((65_535, 256 * 1024)),
         connection_window_bytes=draw.choice((65_535, 1 << 20)),
-        output_bytes=draw.choice((1, 5_000, 128 * 1024)),
-        ping_interval_s=0.0,
-        ping_interval_without_streams_s=0.0,
+        max_output_bytes=draw.choice((1, 5_000, 128 * 1024)),
+        min_ping_interval_s=0.0,
+        min_idle_ping_interval_s=0.0,
     )
     owner, peer = Owner(draw, limits, faulty=False), Client(draw)
     peer.hear(owner.send())

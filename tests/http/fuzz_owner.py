@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from random import Random
 
-from dqlite_py.http.h2.connection import Connection
+from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.frames import ErrorCode
-from dqlite_py.http.h2.sender import Stream
-from dqlite_py.http.h2.settings import H2Limits, Rate
+from dqlite_py.http.h2.sender import H2Stream
+from dqlite_py.http.h2.settings import H2Limits, RateLimit
 from tests.http.fuzz_peer import FRAME_BYTES, FRAME_HEAD_BYTES, Heard, Windows
 
 HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -20,7 +20,7 @@ REMEMBERED = 11_000  # the most entries in any cache of resets, heads or fields
 class Answer:
     """The server's state of one request and its response."""
 
-    stream: Stream
+    stream: H2Stream
     request: bytearray = field(default_factory=bytearray)
     request_ended: bool = False
     unconsumed_bytes: int = 0
@@ -36,10 +36,10 @@ class Serving:
     owner: Owner
     answer: Answer
 
-    def body(self, data: bytes, *, ended: bool) -> None:
+    def on_body(self, data: bytes, *, ended: bool) -> None:
         self.owner.body(self.answer, data, ended=ended)
 
-    def drained(self) -> None:
+    def on_drained(self) -> None:
         assert self.owner.all[self.answer.stream.id] is self.answer
 
 
@@ -56,16 +56,16 @@ class Owner:
         self.all: dict[int, Answer] = {}
         self.end: ErrorCode | None = None
         self.now_s = 100.0
-        self.connection = Connection(limits, self, self.now_s)
+        self.connection = H2Connection(limits, self, self.now_s)
         self._silent = False
 
     # --- H2EventHandler ---------------------------------------------------------------------------
 
-    def request(self, stream: Stream) -> None:
+    def on_request(self, stream: H2Stream) -> None:
         assert self.end is None
         assert stream.id not in self.all, "a stream began twice"
-        answer = Answer(stream, request_ended=stream.ended_there)
-        stream.call = Serving(self, answer)
+        answer = Answer(stream, request_ended=stream.remote_ended)
+        stream.handler = Serving(self, answer)
         self.open[stream.id] = self.all[stream.id] = answer
         if self.draw.random() < 0.2:
             self.answer(answer)
@@ -79,15 +79,15 @@ class Owner:
         if self.draw.random() < 0.5:
             self.consume(answer)
 
-    def reset(self, stream: Stream, code: int) -> None:
+    def on_stream_reset(self, stream: H2Stream, code: int) -> None:
         assert self.open.pop(stream.id).stream is stream, "reset twice"
 
-    def pong(self, payload: bytes) -> None:
+    def on_ping_ack(self, payload: bytes) -> None:
         assert len(payload) == 8
         if self.faulty and self.draw.random() < 0.3:
-            self.connection.leave()
+            self.connection.refuse_new_streams()
 
-    def broken(self, code: ErrorCode, reason: str) -> None:
+    def on_connection_failed(self, code: ErrorCode, reason: str) -> None:
         assert self.end is None, "broken twice"
         assert reason
         assert all(one.done for one in self.open.values())
@@ -98,22 +98,22 @@ class Owner:
     def act(self) -> None:
         """Perform one random, valid server action, or none."""
         draw, connection = self.draw, self.connection
-        if connection.dead:
+        if connection.is_closed:
             return
         kind = draw.randrange(20)
         if kind < 12 and self.open:
             answer = self.open[draw.choice(list(self.open))]
             draw.choice((self.answer, self.answer, self.consume))(answer)
         elif kind < 14:
-            connection.sender.room = draw.random() < 0.7
-            if connection.sender.room:
-                connection.pump()
+            connection.sender.is_writable = draw.random() < 0.7
+            if connection.sender.is_writable:
+                connection.send_queued_data()
         elif kind == 14 and draw.random() < 0.2:
-            connection.ping(draw.randbytes(8))
+            connection.send_ping(draw.randbytes(8))
         elif kind == 15 and self.faulty and self.open:
             self._reset(self.open[draw.choice(list(self.open))])
         elif kind == 16 and self.faulty and draw.random() < 0.05:
-            draw.choice((connection.announce_leaving, connection.leave))()
+            draw.choice((connection.announce_shutdown, connection.refuse_new_streams))()
         elif kind == 17 and self.faulty and draw.random() < 0.01:
             connection.fail(ErrorCode.NO_ERROR, "closed")
 
@@ -122,7 +122,7 @@ class Owner:
         size = self.draw.randint(0, answer.unconsumed_bytes)
         if size and answer.stream.id in self.open:
             answer.unconsumed_bytes -= size
-            self.connection.consumed(answer.stream, size)
+            self.connection.acknowledge_data(answer.stream, size)
 
     def answer(self, answer: Answer) -> None:
         """Send a part of the response, or all of it."""
@@ -136,26 +136,26 @@ class Owner:
         kind = draw.randrange(4)
         answer.done = kind != 1
         if not answer.started and kind == 0:
-            connection.respond(stream, encode(HEAD), payload, encode(trailers))
+            connection.send_response(stream, encode(HEAD), payload, encode(trailers))
             answer.sent += payload
         elif not answer.started and kind == 2:
-            connection.headers(stream, encode(HEAD + trailers), end=True)
+            connection.send_headers(stream, encode(HEAD + trailers), end=True)
         else:
             if not answer.started:
-                connection.headers(stream, encode(HEAD), end=False)
+                connection.send_headers(stream, encode(HEAD), end=False)
             answer.sent += payload
-            connection.data(stream, payload, end=kind == 2)
+            connection.send_data(stream, payload, end=kind == 2)
             if kind in (0, 3):
-                connection.headers(stream, encode(trailers), end=True)
+                connection.send_headers(stream, encode(trailers), end=True)
         answer.started = True
 
     def finish(self) -> None:
         """Complete every open response."""
-        self.connection.sender.room = True
+        self.connection.sender.is_writable = True
         for answer in list(self.open.values()):
             while not answer.done and answer.stream.id in self.open:
                 self.answer(answer)
-        self.connection.pump()
+        self.connection.send_queued_data()
 
     def _reset(self, answer: Answer) -> None:
         if answer.stream.id in self.connection.streams:
@@ -179,15 +179,15 @@ class Owner:
         """Collect and check the server's output, as ``H2Protocol`` would write it."""
         sender, sent = self.connection.sender, b""
         while True:
-            assert sender.out_bytes <= self._most_out_bytes()
-            out = self.connection.take()
+            assert sender.encoded_bytes <= self._most_out_bytes()
+            out = self.connection.data_to_send()
             if not out:
                 break
             assert not self._silent, "a broken connection goes on talking"
             sent += out
-            if not sender.can_pump:
+            if not sender.can_send_queued_data:
                 break
-            self.connection.pump()
+            self.connection.send_queued_data()
         frames = self.heard.take(sent)
         if self.end is not None and not self._silent:
             self._silent = True
@@ -197,7 +197,9 @@ class Owner:
 
     def _most_out_bytes(self) -> int:
         trailers = 100 * (len(self.open) + 8)
-        return self.limits.output_bytes + FRAME_BYTES + FRAME_HEAD_BYTES + CONTROL_BYTES + trailers
+        return (
+            self.limits.max_output_bytes + FRAME_BYTES + FRAME_HEAD_BYTES + CONTROL_BYTES + trailers
+        )
 
     # --- invariants -------------------------------------------------------------------------------
 
@@ -213,27 +215,27 @@ class Owner:
         held = 0
         for stream in connection.streams.values():
             assert stream.receive_window >= 0
-            pieces = [piece for piece in stream.queue if not piece.block]
+            pieces = [piece for piece in stream.queue if not piece.is_header_block]
             assert stream.queued_bytes == sum(len(one.data) - one.offset for one in pieces)
             held += sum(len(piece.data) for piece in stream.queue)
             assert all(piece.offset < len(piece.data) or not piece.offset for piece in pieces)
-        assert sender.held_bytes == held
-        assert sender.untaken_bytes <= held
-        assert sender.window >= 0
-        assert connection.dead or sender.window <= 2**31 - 1
-        assert connection.dead or connection._window >= 0
+        assert sender.queued_bytes == held
+        assert sender.unary_backlog_bytes <= held
+        assert sender.connection_window >= 0
+        assert connection.is_closed or sender.connection_window <= 2**31 - 1
+        assert connection.is_closed or connection._window >= 0
         self._check_memory()
 
     def _check_memory(self) -> None:
         connection = self.connection
         framer = connection._framer
-        assert len(framer._rest) < FRAME_BYTES + FRAME_HEAD_BYTES
+        assert len(framer._buffer) < FRAME_BYTES + FRAME_HEAD_BYTES
         if framer._block is not None:
-            assert framer._block.size_bytes <= self.limits.header_block_bytes
-        assert len(connection._past._resets) <= REMEMBERED
-        assert len(connection._heads.known) <= REMEMBERED
+            assert framer._block.size_bytes <= self.limits.max_header_block_bytes
+        assert len(connection._history._resets) <= REMEMBERED
+        assert len(connection._heads.cache) <= REMEMBERED
         assert connection._decoder._table_bytes <= 4096
-        assert len(connection.sender.waiting) <= len(connection.streams)
+        assert len(connection.sender.ready_streams) <= len(connection.streams)
 
     def check_bodies(self) -> None:
         """Check that each received response body is a prefix of the body that was sent."""
@@ -244,19 +246,19 @@ class Owner:
 
 def random_limits(draw: Random) -> H2Limits:
     """Return random limits, often small enough to be reached."""
-    generous = Rate(burst=10**6, per_s=10.0**6)
-    narrow = Rate(burst=draw.randint(1, 40), per_s=draw.choice((0.1, 1.0, 100.0)))
+    generous = RateLimit(burst=10**6, per_s=10.0**6)
+    narrow = RateLimit(burst=draw.randint(1, 40), per_s=draw.choice((0.1, 1.0, 100.0)))
     rate = narrow if draw.random() < 0.3 else generous
     return H2Limits(
         max_concurrent_streams=draw.choice((1, 3, 100)),
         stream_window_bytes=draw.choice((65_535, 70_000, 256 * 1024)),
         connection_window_bytes=draw.choice((65_535, 100_000, 1 << 20)),
-        header_list_bytes=draw.choice((1_000, 65_536)),
-        header_block_bytes=draw.choice((1_000, 65_536)),
-        output_bytes=draw.choice((1, 1_000, 128 * 1024)),
-        resets=rate,
-        idle_frames=rate,
-        settings_frames=rate,
-        ping_interval_s=draw.choice((0.0, 5.0)),
-        ping_interval_without_streams_s=0.0,
+        max_header_list_bytes=draw.choice((1_000, 65_536)),
+        max_header_block_bytes=draw.choice((1_000, 65_536)),
+        max_output_bytes=draw.choice((1, 1_000, 128 * 1024)),
+        reset_rate=rate,
+        empty_frame_rate=rate,
+        settings_frame_rate=rate,
+        min_ping_interval_s=draw.choice((0.0, 5.0)),
+        min_idle_ping_interval_s=0.0,
     )

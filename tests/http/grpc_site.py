@@ -9,21 +9,25 @@ from typing import Any
 
 import hpack
 
-from dqlite_py.http.budget import Budget
-from dqlite_py.http.client_port import Arriving, ClientPort, PortSetting
+from dqlite_py.http.budget import RequestMemoryBudget
+from dqlite_py.http.client_port import ClientPort, ClientPortConfig, ProtocolDetector
 from dqlite_py.http.connections import ConnectionLimits
-from dqlite_py.http.grpc.service import Call, GrpcLimits, GrpcService, Kind, Method
+from dqlite_py.http.grpc.service import CallContext, GrpcLimits, GrpcMethod, GrpcService, MethodKind
 from dqlite_py.http.h2.settings import H2Limits
-from dqlite_py.http.h2_protocol import H2Setting, H2Times
+from dqlite_py.http.h2_protocol import H2Config, H2Timeouts
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.loop.answers import Answer as Later
+from dqlite_py.loop.answers import Promise as Later
 from tests.http.noted_calls import NotedCalls
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
 from tests.kit.loop import run_virtual
 
-LIMITS = GrpcLimits(max_message_bytes=1_000, stream_queue_bytes=2_000, partial_bytes=10_000)
-ROOMY = GrpcLimits(max_message_bytes=1_000, stream_queue_bytes=2_000, partial_bytes=300_000)
+LIMITS = GrpcLimits(
+    max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=10_000
+)
+ROOMY = GrpcLimits(
+    max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=300_000
+)
 WIDE = h2.settings((h2.INITIAL_WINDOW_SIZE, h2.LARGEST_WINDOW)) + h2.window_update(0, 2**30)
 PIECE = 16_384
 
@@ -168,10 +172,10 @@ class Site:
 
     def __init__(
         self,
-        *methods: Method,
+        *methods: GrpcMethod,
         limits: GrpcLimits = LIMITS,
         h2_limits: H2Limits | None = None,
-        times: H2Times | None = None,
+        times: H2Timeouts | None = None,
         connections: ConnectionLimits | None = None,
         web: Any = None,
     ) -> None:
@@ -181,29 +185,29 @@ class Site:
         self.counted: list[str] = []
         self.web_requests: list[WebRequest] = []
         self._web = web
-        self.budget = Budget(limits.partial_bytes)
+        self.budget = RequestMemoryBudget(limits.max_incomplete_request_bytes)
         self.service = GrpcService(
             {method.path.encode(): method for method in methods},
             self.calls,
             limits,
             self.budget,
         )
-        setting = H2Setting(
+        setting = H2Config(
             self.service, self._handle_web, self._web_failed, h2_limits or H2Limits()
         )
         if times is not None:
-            setting = H2Setting(
+            setting = H2Config(
                 self.service, self._handle_web, self._web_failed, setting.limits, times
             )
-        port = PortSetting(
-            setting, self.counted.append, connections=connections or ConnectionLimits()
+        port = ClientPortConfig(
+            setting, self.counted.append, connection_limits=connections or ConnectionLimits()
         )
         self.port = ClientPort(port)
 
     def arrive(self, address: str = "198.51.100.1", **extra: Any) -> PortTransport:
         """Connect a client that has not sent anything yet."""
         transport = PortTransport(None, {"peername": (address, 1), **extra})
-        transport.protocol = Arriving(self.port)
+        transport.protocol = ProtocolDetector(self.port)
         transport.connect()
         return transport
 
@@ -222,7 +226,7 @@ class Site:
         self.failures.append((path, repr(error)))
 
 
-def serving(scene: Callable[[Site], Awaitable[None]], *methods: Method, **options: Any) -> Site:
+def serving(scene: Callable[[Site], Awaitable[None]], *methods: GrpcMethod, **options: Any) -> Site:
     """Run a scenario, then stop the port and check that it has released everything."""
     sites = []
 
@@ -234,8 +238,8 @@ def serving(scene: Callable[[Site], Awaitable[None]], *methods: Method, **option
         await site.port.stop(0.0)
         assert len(site.port.owner) == 0
         assert len(site.port.connections) == 0
-        assert not site.port.connections._of_address, "addresses of nobody are remembered"
-        assert site.budget.left_bytes == site.service.limits.partial_bytes
+        assert not site.port.connections._by_address, "addresses of nobody are remembered"
+        assert site.budget.available_bytes == site.service.limits.max_incomplete_request_bytes
 
     run_virtual(main, limit_s=100_000.0)
     return sites[0]
@@ -267,34 +271,34 @@ class Echo:
     form = UNARY_FORMS[0]
 
     def __init__(self) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[CallContext] = []
         self.requests: list[bytes] = []
         self._cancelled = 0
         self.go = Go()
         later = self.form == "answer"
         unary: Any = self._unary_later if later else self._unary
         waits: Any = self._waits_later if later else self._waits
-        self.unary = Method("/t.T/Unary", Kind.UNARY, bytes, unary)
-        self.waits = Method("/t.T/Waits", Kind.UNARY, bytes, waits)
-        self.stream = Method("/t.T/Stream", Kind.SERVER_STREAM, bytes, self._stream)
-        self.bidi = Method("/t.T/Bidi", Kind.BIDI, bytes, self._bidi)
+        self.unary = GrpcMethod("/t.T/Unary", MethodKind.UNARY, bytes, unary)
+        self.waits = GrpcMethod("/t.T/Waits", MethodKind.UNARY, bytes, waits)
+        self.stream = GrpcMethod("/t.T/Stream", MethodKind.SERVER_STREAM, bytes, self._stream)
+        self.bidi = GrpcMethod("/t.T/Bidi", MethodKind.BIDI, bytes, self._bidi)
 
     @property
-    def methods(self) -> tuple[Method, ...]:
+    def methods(self) -> tuple[GrpcMethod, ...]:
         return (self.unary, self.waits, self.stream, self.bidi)
 
     @property
     def cancelled(self) -> int:
         return self._cancelled + sum(answer.cancelled() for answer, _ in self.go.waiting)
 
-    def _unary_later(self, request: bytes, call: Call) -> Later[bytes]:
+    def _unary_later(self, request: bytes, call: CallContext) -> Later[bytes]:
         self.calls.append(call)
         self.requests.append(request)
         answer: Later[bytes] = Later()
         answer.set_result(request)
         return answer
 
-    def _waits_later(self, request: bytes, call: Call) -> Later[bytes]:
+    def _waits_later(self, request: bytes, call: CallContext) -> Later[bytes]:
         self.calls.append(call)
         answer: Later[bytes] = Later()
         self.go.waiting.append((answer, request))
@@ -302,12 +306,12 @@ class Echo:
             self.go.set()
         return answer
 
-    async def _unary(self, request: bytes, call: Call) -> bytes:
+    async def _unary(self, request: bytes, call: CallContext) -> bytes:
         self.calls.append(call)
         self.requests.append(request)
         return request
 
-    async def _waits(self, request: bytes, call: Call) -> bytes:
+    async def _waits(self, request: bytes, call: CallContext) -> bytes:
         self.calls.append(call)
         try:
             await self.go.wait()
@@ -316,12 +320,12 @@ class Echo:
             raise
         return request
 
-    async def _stream(self, request: bytes, send: Any, call: Call) -> None:
+    async def _stream(self, request: bytes, send: Any, call: CallContext) -> None:
         self.calls.append(call)
         for _ in range(3):
             await send(request)
 
-    async def _bidi(self, requests: Any, send: Any, call: Call) -> None:
+    async def _bidi(self, requests: Any, send: Any, call: CallContext) -> None:
         self.calls.append(call)
         try:
             async for request in requests:

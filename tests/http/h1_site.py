@@ -12,16 +12,16 @@ from tests.kit.fake_transport import FakeTransport, Reply, replies, settle
 from tests.kit.loop import run_virtual
 
 LIMITS = Http1Limits(
-    header_bytes=1000,
-    header_s=5.0,
-    idle_s=60.0,
-    body_s=10.0,
-    body_bytes_per_s=100,
+    max_header_bytes=1000,
+    header_timeout_s=5.0,
+    idle_timeout_s=60.0,
+    body_timeout_s=10.0,
+    min_body_bytes_per_s=100,
     read_ahead_bytes=1000,
-    skip_bytes=1000,
+    max_discarded_body_bytes=1000,
     write_ahead_bytes=1000,
-    write_stall_s=20.0,
-    half_closed_s=3.0,
+    write_stall_timeout_s=20.0,
+    half_closed_timeout_s=3.0,
     linger_s=1.0,
 )
 
@@ -52,13 +52,13 @@ class Site:
     def _report(self, path: str, error: BaseException) -> None:
         self.reports.append((path, repr(error)))
 
-    def answered(self, status: int) -> None:
+    def on_response(self, status: int) -> None:
         self.statuses.append(status)
 
-    def cut(self, reason: str) -> None:
+    def on_client_dropped(self, reason: str) -> None:
         self.cuts.append(reason)
 
-    def closed(self, protocol: Http1Protocol) -> None:
+    def on_closed(self, protocol: Http1Protocol) -> None:
         assert protocol is self.protocol
         self.closed_count += 1
 

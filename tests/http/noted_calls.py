@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 
 
 class NotedCalls:
     """Records gRPC calls, and maps every exception other than GrpcError to INTERNAL."""
 
-    stopped = Refused(Code.UNAVAILABLE, "server stopped")
+    shutdown_error = GrpcError(Code.UNAVAILABLE, "server stopped")
 
     def __init__(self) -> None:
-        self.begun: dict[str, int] = defaultdict(int)
-        self.received: dict[str, int] = defaultdict(int)
-        self.sent: dict[str, int] = defaultdict(int)
+        self.calls_started: dict[str, int] = defaultdict(int)
+        self.messages_received: dict[str, int] = defaultdict(int)
+        self.messages_sent: dict[str, int] = defaultdict(int)
         self.finished: list[tuple[str, Code]] = []
         self.clients: set[str] = set()
         self.failures: list[tuple[str, str]] = []
 
-    def refusal(self, path: str, error: Exception) -> Refused:
-        if isinstance(error, Refused):
+    def to_grpc_error(self, path: str, error: Exception) -> GrpcError:
+        if isinstance(error, GrpcError):
             return error
         self.failures.append((path, repr(error)))
-        return Refused(Code.INTERNAL, f"broken: {error}")
+        return GrpcError(Code.INTERNAL, f"broken: {error}")
 
-    def handled(self, path: str, code: Code, taken_s: float, client: str) -> None:
+    def on_call_finished(self, path: str, code: Code, taken_s: float, client: str) -> None:
         assert taken_s >= 0
         assert len(self.finished) < self.begun_in_sum
         self.finished.append((path, code))
@@ -34,4 +34,4 @@ class NotedCalls:
 
     @property
     def begun_in_sum(self) -> int:
-        return sum(self.begun.values())
+        return sum(self.calls_started.values())

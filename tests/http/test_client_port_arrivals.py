@@ -208,7 +208,7 @@ def test_connections_of_one_address_are_bounded() -> None:
         again = await site.connect(address="192.0.2.1")
         assert (await again.call("/t.T/Unary", QUESTION)).status == (Code.OK, "")
 
-    serving(scene, *echo.methods, connections=ConnectionLimits(connections_of_address=2))
+    serving(scene, *echo.methods, connections=ConnectionLimits(max_connections_per_address=2))
 
 
 def test_the_oldest_unused_connection_is_evicted_first() -> None:
@@ -227,7 +227,7 @@ def test_the_oldest_unused_connection_is_evicted_first() -> None:
         assert [code for _, code, _ in silent_goaways(silent)] == [h2.NO_ERROR] * 2
         assert (await useful.call("/t.T/Unary", QUESTION)).status == (Code.OK, "")
 
-    serving(scene, *Echo().methods, connections=ConnectionLimits(connections_of_address=4))
+    serving(scene, *Echo().methods, connections=ConnectionLimits(max_connections_per_address=4))
 
 
 def silent_goaways(peers: list[Peer]) -> list[tuple[int, int, bytes]]:
@@ -258,7 +258,7 @@ def test_among_used_connections_the_longest_idle_is_evicted() -> None:
         assert (busy.transport.closing, web.lost) == (False, True)
         assert replies(bytes(web.sent), "POST")[0].whole
 
-    limits = ConnectionLimits(connections_of_address=3)
+    limits = ConnectionLimits(max_connections_per_address=3)
     serving(scene, *Echo().methods, web=page, connections=limits)
 
 
@@ -274,7 +274,7 @@ def test_the_total_number_of_connections_is_limited() -> None:
         await settle()
         assert not site.arrive("192.0.2.9").lost
 
-    serving(scene, connections=ConnectionLimits(connections=3, connections_of_address=2))
+    serving(scene, connections=ConnectionLimits(max_connections=3, max_connections_per_address=2))
 
 
 def test_clients_of_unix_sockets_count_as_one_address() -> None:
@@ -284,7 +284,7 @@ def test_clients_of_unix_sockets_count_as_one_address() -> None:
         await settle()
         assert (first.lost, second.lost) == (True, False)
 
-    serving(scene, connections=ConnectionLimits(connections_of_address=1))
+    serving(scene, connections=ConnectionLimits(max_connections_per_address=1))
 
 
 @pytest.mark.parametrize(
@@ -305,7 +305,7 @@ def test_handlers_get_the_client_address_with_every_protocol(address: str, known
         await peer.call("/t.T/Unary", QUESTION)
 
     site = serving(scene, *Echo().methods, web=page)
-    assert [one.client for one in site.web_requests] == [known, known]
+    assert [one.client_address for one in site.web_requests] == [known, known]
     assert site.calls.clients == {known}
 
 

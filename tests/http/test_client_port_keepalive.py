@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from dqlite_py.api.serving import HttpServer
-from dqlite_py.http.client_port import Bind
+from dqlite_py.http.client_port import ListenerConfig
 from tests.http.test_client_port_stop import failed, no_page, port
 
 KEEPALIVE_TIMER = "02"  # in the column of timers in proc(5)
@@ -35,7 +35,7 @@ def timer_between(number: int, client: int) -> str:
 
 async def client_port() -> None:
     server = port()
-    (number,) = await server.start([Bind("127.0.0.1", 0)])
+    (number,) = await server.start([ListenerConfig("127.0.0.1", 0)])
     assert await timer_of(number) == KEEPALIVE_TIMER
     await server.stop(0.0)
 

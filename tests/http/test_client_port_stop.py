@@ -11,10 +11,23 @@ from typing import Any
 import pytest
 import uvloop
 
-from dqlite_py.http.client_port import CANCEL_S, LAST_BYTES_S, Bind, ClientPort, PortSetting
+from dqlite_py.http.client_port import (
+    CANCEL_TIMEOUT_S,
+    FINAL_FLUSH_TIMEOUT_S,
+    ClientPort,
+    ClientPortConfig,
+    ListenerConfig,
+)
 from dqlite_py.http.connections import ConnectionLimits
-from dqlite_py.http.grpc.service import Budget, Call, GrpcLimits, GrpcService, Kind, Method
-from dqlite_py.http.h2_protocol import H2Setting
+from dqlite_py.http.grpc.service import (
+    CallContext,
+    GrpcLimits,
+    GrpcMethod,
+    GrpcService,
+    MethodKind,
+    RequestMemoryBudget,
+)
+from dqlite_py.http.h2_protocol import H2Config
 from dqlite_py.http.web import WebRequest, WebResponse
 from tests.http.grpc_site import Site, serving
 from tests.http.noted_calls import NotedCalls
@@ -26,7 +39,7 @@ LARGE_BYTES = 1_000_000  # many times the client's window
 GRACE_S = 60.0  # far longer than needed; reaching it means the server missed the end
 
 
-async def large(_request: bytes, _call: Call) -> bytes:
+async def large(_request: bytes, _call: CallContext) -> bytes:
     return bytes(LARGE_BYTES)
 
 
@@ -41,15 +54,17 @@ def failed(*error: Any) -> Any:
 def port(
     connections: ConnectionLimits | None = None, count: Callable[[str], None] = lambda why: None
 ) -> ClientPort:
-    method = Method(LARGE, Kind.UNARY, bytes, large)
+    method = GrpcMethod(LARGE, MethodKind.UNARY, bytes, large)
     service = GrpcService(
         {LARGE.encode(): method},
         NotedCalls(),
         GrpcLimits(),
-        Budget(1 << 20),
+        RequestMemoryBudget(1 << 20),
     )
-    setting = H2Setting(service, no_page, failed)
-    return ClientPort(PortSetting(setting, count, connections=connections or ConnectionLimits()))
+    setting = H2Config(service, no_page, failed)
+    return ClientPort(
+        ClientPortConfig(setting, count, connection_limits=connections or ConnectionLimits())
+    )
 
 
 class Client:
@@ -83,7 +98,7 @@ class Client:
 def test_a_response_blocked_by_flow_control_is_sent_before_shutdown() -> None:
     async def scene() -> None:
         server = port()
-        (number,) = await server.start([Bind("127.0.0.1", 0)])
+        (number,) = await server.start([ListenerConfig("127.0.0.1", 0)])
         client = Client(*(streams := await asyncio.open_connection("127.0.0.1", number)))
         writer = streams[1]
         writer.write(h2.PREFACE + h2.settings())
@@ -144,7 +159,7 @@ async def stopped_soon(site: Site) -> None:
     loop = asyncio.get_running_loop()
     began_s = loop.time()
     await site.port.stop(0.0)
-    assert loop.time() - began_s <= CANCEL_S + 2 * LAST_BYTES_S
+    assert loop.time() - began_s <= CANCEL_TIMEOUT_S + 2 * FINAL_FLUSH_TIMEOUT_S
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
@@ -156,7 +171,7 @@ def test_shutdown_removes_the_unix_socket(
     async def scene() -> None:
         for path in (place, other):
             server = port()
-            await server.start([Bind(path=str(path))])
+            await server.start([ListenerConfig(path=str(path))])
             assert path.is_socket()
             if path is other:
                 path.unlink()

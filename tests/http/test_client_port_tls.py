@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from dqlite_py.http.client_port import FIRST_BYTES_S, Bind, ClientPort
-from dqlite_py.http.connections import ConnectionLimits, common_name
+from dqlite_py.http.client_port import FIRST_BYTES_TIMEOUT_S, ClientPort, ListenerConfig
+from dqlite_py.http.connections import ConnectionLimits, certificate_common_name
 from tests.http.test_client_port_stop import port
 from tests.kit import raw_h2 as h2
 from tests.kit.pki import Authority
@@ -71,7 +71,7 @@ async def secure(folder: Path, limits: ConnectionLimits) -> AsyncIterator[Secure
     context.set_alpn_protocols(["h2", "http/1.1"])
     counted: list[str] = []
     server = port(limits, counted.append)
-    (number,) = await server.start([Bind("127.0.0.1", 0, tls=context)])
+    (number,) = await server.start([ListenerConfig("127.0.0.1", 0, tls=context)])
     clients = Secure(server, number, authority.path, counted)
     try:
         async with asyncio.timeout(TIMEOUT_S):
@@ -124,7 +124,7 @@ def test_silent_connections_count_before_their_handshake(play: Callable[..., Non
                 assert await gone.read() == b""
         assert clients.counted == ["made_room"] * 2
 
-    play(scene, ConnectionLimits(connections_of_address=2))
+    play(scene, ConnectionLimits(max_connections_per_address=2))
 
 
 def test_a_disconnect_during_the_handshake_frees_the_slot(play: Callable[..., None]) -> None:
@@ -137,7 +137,7 @@ def test_a_disconnect_during_the_handshake_frees_the_slot(play: Callable[..., No
         await clients.silent(b"GET / HTTP/1.1\r\n\r\n" * 20)  # no TLS at all
         await clients.until(0)
 
-    play(scene, ConnectionLimits(connections_of_address=1))
+    play(scene, ConnectionLimits(max_connections_per_address=1))
 
 
 def test_a_handshake_times_out(play: Callable[..., None]) -> None:
@@ -145,10 +145,10 @@ def test_a_handshake_times_out(play: Callable[..., None]) -> None:
         reader, _ = await clients.silent(HELLO_START)
         await clients.until(1)
         now_s = asyncio.get_running_loop().time()
-        (arriving,) = clients.server.connections.all()
-        arriving.tick(now_s + FIRST_BYTES_S - 1.0)
+        (arriving,) = clients.server.connections.open_connections()
+        arriving.check_timeouts(now_s + FIRST_BYTES_TIMEOUT_S - 1.0)
         assert not clients.counted
-        arriving.tick(now_s + FIRST_BYTES_S + 1.0)
+        arriving.check_timeouts(now_s + FIRST_BYTES_TIMEOUT_S + 1.0)
         assert clients.counted == ["slow_writer"]
         with pytest.raises(ConnectionError):
             if not await reader.read():
@@ -175,10 +175,10 @@ def subject(*names: tuple[str, str]) -> dict[str, object]:
 
 def test_the_last_of_several_common_names_is_used_as_in_etcd() -> None:
     certificate = subject(("commonName", "a"), ("organizationName", "o"), ("commonName", "b"))
-    assert common_name(certificate) == "b"
+    assert certificate_common_name(certificate) == "b"
 
 
 def test_the_common_name_is_none_without_a_certificate_or_name() -> None:
-    assert common_name(None) is None
-    assert common_name({}) is None
-    assert common_name(subject(("organizationName", "o"))) is None
+    assert certificate_common_name(None) is None
+    assert certificate_common_name({}) is None
+    assert certificate_common_name(subject(("organizationName", "o"))) is None

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from dqlite_py.http.grpc.service import Call, Code, Kind, Method, Refused
-from dqlite_py.http.h2.sender import Sender
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
+from dqlite_py.http.h2.sender import FrameSender
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.answers import Promise
 from tests.http.grpc_site import Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
@@ -23,11 +23,11 @@ class Later:
     """A gRPC method whose promises the test resolves."""
 
     def __init__(self) -> None:
-        self.answers: list[Answer[object]] = []
-        self.method = Method(PATH, Kind.UNARY, bytes, self._begin)
+        self.answers: list[Promise[object]] = []
+        self.method = GrpcMethod(PATH, MethodKind.UNARY, bytes, self._begin)
 
-    def _begin(self, _request: bytes, _call: Call) -> Answer[object]:
-        self.answers.append(Answer())
+    def _begin(self, _request: bytes, _call: CallContext) -> Promise[object]:
+        self.answers.append(Promise())
         return self.answers[-1]
 
 
@@ -50,12 +50,12 @@ def test_a_handler_that_returns_a_promise_has_no_task() -> None:
 
 
 def test_a_resolved_promise_is_sent_in_the_iteration_of_its_request() -> None:
-    def at_once(request: bytes, _call: Call) -> Answer[bytes]:
-        answer: Answer[bytes] = Answer()
+    def at_once(request: bytes, _call: CallContext) -> Promise[bytes]:
+        answer: Promise[bytes] = Promise()
         if request == b"?":
             answer.set_result(b"!")
         else:
-            answer.set_exception(Refused(Code.NOT_FOUND, "what?"))
+            answer.set_exception(GrpcError(Code.NOT_FOUND, "what?"))
         return answer
 
     async def scene(site: Site) -> None:
@@ -66,14 +66,14 @@ def test_a_resolved_promise_is_sent_in_the_iteration_of_its_request() -> None:
         assert (good.status, good.messages) == ((Code.OK, ""), [(0, b"!")])
         assert bad.status == (Code.NOT_FOUND, "what?")
 
-    serving(scene, Method(PATH, Kind.UNARY, bytes, at_once))
+    serving(scene, GrpcMethod(PATH, MethodKind.UNARY, bytes, at_once))
 
 
 def test_responses_of_one_iteration_are_sent_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
     writes: list[int] = []
-    take = Sender.take
+    take = FrameSender.data_to_send
 
-    def counted(sender: Sender) -> bytes:
+    def counted(sender: FrameSender) -> bytes:
         out = take(sender)
         if out:
             writes.append(len(out))
@@ -82,7 +82,7 @@ def test_responses_of_one_iteration_are_sent_in_one_write(monkeypatch: pytest.Mo
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answers = [await peer.call(PATH, QUESTION) for _ in range(20)]
-        monkeypatch.setattr(Sender, "take", counted)
+        monkeypatch.setattr(FrameSender, "data_to_send", counted)
         for one in later.answers:
             one.set_result(b"!")
         await settle()
@@ -95,19 +95,19 @@ def test_responses_of_one_iteration_are_sent_in_one_write(monkeypatch: pytest.Mo
     serving(scene, later.method)
 
 
-def refused(answer: Answer[object]) -> None:
-    answer.set_exception(Refused(Code.NOT_FOUND, "no such thing"))
+def refused(answer: Promise[object]) -> None:
+    answer.set_exception(GrpcError(Code.NOT_FOUND, "no such thing"))
 
 
-def broken(answer: Answer[object]) -> None:
+def broken(answer: Promise[object]) -> None:
     answer.set_exception(ValueError("what"))
 
 
-def no_message(answer: Answer[object]) -> None:
+def no_message(answer: Promise[object]) -> None:
     answer.set_result(17)
 
 
-def bad_step(answer: Answer[object]) -> None:
+def bad_step(answer: Promise[object]) -> None:
     def step(_value: object) -> object:
         raise ValueError("step")
 
@@ -124,7 +124,7 @@ def bad_step(answer: Answer[object]) -> None:
     ],
 )
 def test_a_failed_promise_has_the_same_status_as_a_raised_error(
-    give: Callable[[Answer[object]], None], status: tuple[int, str], failures: int
+    give: Callable[[Promise[object]], None], status: tuple[int, str], failures: int
 ) -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
@@ -156,8 +156,8 @@ def test_an_invalid_result_does_not_affect_other_calls() -> None:
 
 
 def test_a_handler_that_raises_immediately_fails_only_its_call() -> None:
-    def refuse(_request: bytes, _call: Call) -> Answer[bytes]:
-        raise Refused(Code.RESOURCE_EXHAUSTED, "too many")
+    def refuse(_request: bytes, _call: CallContext) -> Promise[bytes]:
+        raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many")
 
     async def scene(site: Site) -> None:
         peer = await site.connect()
@@ -165,7 +165,7 @@ def test_a_handler_that_raises_immediately_fails_only_its_call() -> None:
             answer = await peer.call(PATH, QUESTION)
             assert answer.status == (Code.RESOURCE_EXHAUSTED, "too many")
 
-    site = serving(scene, Method(PATH, Kind.UNARY, bytes, refuse))
+    site = serving(scene, GrpcMethod(PATH, MethodKind.UNARY, bytes, refuse))
     assert site.handled == [(PATH, Code.RESOURCE_EXHAUSTED)] * 2
 
 
@@ -178,7 +178,7 @@ def test_a_promise_that_needs_a_retry_continues_in_a_task() -> None:
         peer = await site.connect()
         answer = await peer.call(PATH, QUESTION)
         later.answers[0].then(lambda value: value + b"!")  # type: ignore[operator]
-        later.answers[0].otherwise((KeyError,), again)
+        later.answers[0].retry_on((KeyError,), again)
         later.answers[0].set_exception(KeyError())
         await settle()
         peer.hear()
@@ -212,7 +212,7 @@ def test_resolution_and_disconnect_may_happen_in_either_order(given_first: bool)
 def test_a_handler_coroutine_is_closed_if_cancelled_before_it_starts() -> None:
     begun: list[bool] = []
 
-    async def handler(_request: bytes, _call: Call) -> bytes:
+    async def handler(_request: bytes, _call: CallContext) -> bytes:
         begun.append(True)
         return b"!"
 
@@ -224,7 +224,7 @@ def test_a_handler_coroutine_is_closed_if_cancelled_before_it_starts() -> None:
             h2.rst_stream(1),
         )
 
-    serving(scene, Method(PATH, Kind.UNARY, bytes, handler))  # warnings are errors
+    serving(scene, GrpcMethod(PATH, MethodKind.UNARY, bytes, handler))  # warnings are errors
     assert begun == []
 
 
@@ -234,7 +234,7 @@ def test_the_connection_is_the_only_holder_of_its_calls() -> None:
         await peer.call(PATH, QUESTION)
         later.answers[0].set_result(b"!")
         await settle()
-        (connection,) = site.port.connections.all()
+        (connection,) = site.port.connections.open_connections()
         assert isinstance(connection, H2Protocol)
         assert not connection.connection.streams
         assert len(site.port.owner) == 1

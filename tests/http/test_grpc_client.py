@@ -9,8 +9,8 @@ from contextlib import suppress
 import grpc.aio
 import pytest
 
-from dqlite_py.http.grpc.client import UNARY_RESPONSE_MAX_BYTES, call_unary
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.client import MAX_UNARY_RESPONSE_BYTES, call_unary
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from tests.kit import raw_h2 as h2
 
@@ -39,7 +39,7 @@ def answered(
     return asyncio.run(main())
 
 
-def met(*said: bytes) -> Refused:
+def met(*said: bytes) -> GrpcError:
     """Call a server that sends these bytes and disconnects, and return the resulting error."""
 
     ended = asyncio.Event()
@@ -62,7 +62,7 @@ def met(*said: bytes) -> Refused:
             finally:
                 await ended.wait()
 
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(GrpcError) as refused:
         asyncio.run(main())
     return refused.value
 
@@ -76,9 +76,9 @@ def test_a_large_response_arrives_intact() -> None:
 
 def test_a_response_over_the_limit_is_rejected() -> None:
     async def echo(_request: bytes, _context: grpc.aio.ServicerContext) -> bytes:
-        return bytes(UNARY_RESPONSE_MAX_BYTES + 1)
+        return bytes(MAX_UNARY_RESPONSE_BYTES + 1)
 
-    with pytest.raises(Refused, match="larger than max"):
+    with pytest.raises(GrpcError, match="larger than max"):
         answered(echo)
 
 
@@ -87,7 +87,7 @@ def test_an_error_status_has_its_code_and_message() -> None:
         await context.abort(grpc.StatusCode.UNAUTHENTICATED, "Zugang verweigert: 100 % nötig")
         raise AssertionError
 
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(GrpcError) as refused:
         answered(refuse)
     assert refused.value.code is Code.UNAUTHENTICATED
     assert refused.value.text == "Zugang verweigert: 100 % nötig"

@@ -245,7 +245,7 @@ def test_the_frame_timeout_does_not_apply_while_reading_is_paused() -> None:
         await asyncio.sleep(20)
         assert peer.transport.lost
 
-    site = serving(scene, h2_limits=H2Limits(output_bytes=1 << 20))
+    site = serving(scene, h2_limits=H2Limits(max_output_bytes=1 << 20))
     assert site.counted == ["slow_reader"]
 
 

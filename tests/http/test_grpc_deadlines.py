@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.http.grpc import timeout
-from dqlite_py.http.grpc.service import Call, Code, Kind, Method, Refused
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from tests.http.grpc_site import Echo, Peer, Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
@@ -39,7 +39,7 @@ def within(text: bytes) -> tuple[bytes, bytes]:
     ],
 )
 def test_each_unit_of_a_timeout_is_understood(text: bytes, seconds: float) -> None:
-    assert timeout.seconds(text) == pytest.approx(seconds)
+    assert timeout.parse_timeout(text) == pytest.approx(seconds)
 
 
 MALFORMED = (
@@ -50,8 +50,8 @@ MALFORMED = (
 
 @pytest.mark.parametrize("text", MALFORMED)
 def test_a_malformed_timeout_is_rejected(text: bytes) -> None:
-    with pytest.raises(Refused, match="malformed grpc-timeout"):
-        timeout.seconds(text)
+    with pytest.raises(GrpcError, match="malformed grpc-timeout"):
+        timeout.parse_timeout(text)
 
 
 def test_a_malformed_timeout_ends_the_call_before_its_handler() -> None:
@@ -74,7 +74,7 @@ def test_a_deadline_that_passes_cancels_the_handler_at_that_time(
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await peer.call(WAITS, QUESTION, within(text))
-        assert echo.calls[0].remaining_s == seconds
+        assert echo.calls[0].time_to_deadline_s == seconds
         await asyncio.sleep(seconds - 0.001)
         peer.hear()
         assert not answer.ended
@@ -150,7 +150,7 @@ def test_a_deadline_ends_a_stream_after_what_it_has_sent() -> None:
 
 
 def test_a_handler_that_ignores_cancellation_cannot_respond_twice() -> None:
-    async def stubborn(request: bytes, _call: Call) -> bytes:
+    async def stubborn(request: bytes, _call: CallContext) -> bytes:
         try:
             await asyncio.sleep(10)
         except asyncio.CancelledError:
@@ -165,7 +165,7 @@ def test_a_handler_that_ignores_cancellation_cannot_respond_twice() -> None:
         assert answer.status == LATE
         assert len(answer.fields) == 1
 
-    site = serving(scene, Method("/t.T/Stubborn", Kind.UNARY, bytes, stubborn))
+    site = serving(scene, GrpcMethod("/t.T/Stubborn", MethodKind.UNARY, bytes, stubborn))
     assert site.handled == [("/t.T/Stubborn", Code.DEADLINE_EXCEEDED)]
 
 
@@ -212,7 +212,7 @@ def test_a_call_that_is_reset_early_never_starts_its_handler() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION[:4], end=False)
-        assert site.budget.left_bytes < site.service.limits.partial_bytes
+        assert site.budget.available_bytes < site.service.limits.max_incomplete_request_bytes
         await peer.send(h2.rst_stream(1))
 
     echo = Echo()
@@ -254,7 +254,7 @@ def test_shutdown_waits_for_calls_that_end_within_the_grace_period() -> None:
 
 
 def test_a_handler_cannot_send_after_its_call_has_ended() -> None:
-    async def talks_on(_request: bytes, send: Any, _call: Call) -> None:
+    async def talks_on(_request: bytes, send: Any, _call: CallContext) -> None:
         try:
             await asyncio.sleep(10)
         except asyncio.CancelledError:
@@ -271,5 +271,5 @@ def test_a_handler_cannot_send_after_its_call_has_ended() -> None:
         assert answer.status == LATE
         assert answer.messages == []
 
-    serving(scene, Method("/t.T/TalksOn", Kind.SERVER_STREAM, bytes, talks_on))
+    serving(scene, GrpcMethod("/t.T/TalksOn", MethodKind.SERVER_STREAM, bytes, talks_on))
     assert reached == []

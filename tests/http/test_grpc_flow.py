@@ -10,9 +10,21 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.http.grpc.call import MESSAGE_BYTES, MOST_QUEUED_MESSAGES, MOST_SENT_BYTES, TOO_MUCH
-from dqlite_py.http.grpc.messages import Flowing, InPieces
-from dqlite_py.http.grpc.service import Call, Code, GrpcLimits, Kind, Method, Refused
+from dqlite_py.http.grpc.call import (
+    BUDGET_EXHAUSTED_MESSAGE,
+    MAX_QUEUED_MESSAGES,
+    MAX_RESPONSE_BYTES,
+    MESSAGE_OVERHEAD_BYTES,
+)
+from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
+from dqlite_py.http.grpc.service import (
+    CallContext,
+    Code,
+    GrpcError,
+    GrpcLimits,
+    GrpcMethod,
+    MethodKind,
+)
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.grpc_site import LIMITS, WIDE, Echo, Peer, Site, serving
 from tests.kit import raw_h2 as h2
@@ -23,7 +35,7 @@ pytestmark = pytest.mark.usefixtures("unary_form")
 SHUT = h2.settings((h2.INITIAL_WINDOW_SIZE, 0))
 QUESTION = h2.message(b"?")
 ROOMY = GrpcLimits(max_message_bytes=1_000_000, stream_queue_bytes=2_000)
-FULL = (Code.RESOURCE_EXHAUSTED, TOO_MUCH)
+FULL = (Code.RESOURCE_EXHAUSTED, BUDGET_EXHAUSTED_MESSAGE)
 
 
 class Talker:
@@ -31,9 +43,9 @@ class Talker:
 
     def __init__(self, count: int, size: int) -> None:
         self.count, self.size, self.sent, self.cancelled = count, size, 0, False
-        self.method = Method("/t.T/Talk", Kind.SERVER_STREAM, bytes, self._talk)
+        self.method = GrpcMethod("/t.T/Talk", MethodKind.SERVER_STREAM, bytes, self._talk)
 
-    async def _talk(self, _request: bytes, send: Any, _call: Call) -> None:
+    async def _talk(self, _request: bytes, send: Any, _call: CallContext) -> None:
         try:
             for _ in range(self.count):
                 await send(bytes(self.size))
@@ -44,7 +56,7 @@ class Talker:
 
 
 def held_bytes(peer: Peer) -> int:
-    return int(peer.transport.protocol.connection.sender.held_bytes)
+    return int(peer.transport.protocol.connection.sender.queued_bytes)
 
 
 @pytest.mark.parametrize("size", [100, 1_000, 50_000])
@@ -122,9 +134,9 @@ class Large:
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self.method = Method("/t.T/Large", Kind.UNARY, bytes, self._answer)
+        self.method = GrpcMethod("/t.T/Large", MethodKind.UNARY, bytes, self._answer)
 
-    async def _answer(self, _request: bytes, _call: Call) -> bytes:
+    async def _answer(self, _request: bytes, _call: CallContext) -> bytes:
         return bytes(self.size)
 
 
@@ -147,7 +159,7 @@ def test_a_large_response_does_not_delay_small_ones() -> None:
         assert not answer.ended
         at = [one.stream_id for one in peer.frames].index(3)
         between = sum(len(one.payload) for one in peer.frames[:at] if one.stream_id == 1) - before
-        assert between < 4 * H2Limits().output_bytes
+        assert between < 4 * H2Limits().max_output_bytes
         await peer.send(h2.rst_stream(1))
 
     serving(scene, large.method, *echo.methods)
@@ -160,19 +172,19 @@ class Brook:
         self.count, self.size, self.made, self.closed = count, size, 0, False
         self.said_bytes = count * size if said_bytes is None else said_bytes
         self.fails_after = count
-        self.method = Method("/t.T/Brook", Kind.UNARY, bytes, self._answer)
+        self.method = GrpcMethod("/t.T/Brook", MethodKind.UNARY, bytes, self._answer)
 
-    async def _answer(self, _request: bytes, call: Call) -> Flowing:
-        assert call.takes_flowing
-        return Flowing(self.said_bytes, self._parts())
+    async def _answer(self, _request: bytes, call: CallContext) -> LazyMessage:
+        assert call.accepts_lazy_message
+        return LazyMessage(self.said_bytes, self._parts())
 
-    async def _parts(self) -> AsyncGenerator[InPieces, None]:
+    async def _parts(self) -> AsyncGenerator[ChunkedMessage, None]:
         try:
             for _ in range(self.count):
                 if self.made == self.fails_after:
-                    raise Refused(Code.OUT_OF_RANGE, "gone")
+                    raise GrpcError(Code.OUT_OF_RANGE, "gone")
                 self.made += 1
-                yield InPieces([bytes(self.size)])
+                yield ChunkedMessage([bytes(self.size)])
         finally:
             self.closed = True
 
@@ -202,7 +214,7 @@ def test_a_lazy_message_is_produced_as_the_client_reads_it(
 
 
 def test_a_lazy_message_that_ends_early_is_an_error() -> None:
-    brook, short, long = Brook(10, 100), Brook(10, 100, 1_001), Brook(1, 1, MOST_SENT_BYTES + 1)
+    brook, short, long = Brook(10, 100), Brook(10, 100, 1_001), Brook(1, 1, MAX_RESPONSE_BYTES + 1)
     brook.fails_after = 5
 
     async def scene(site: Site) -> None:
@@ -245,16 +257,16 @@ def test_a_part_produced_after_the_client_has_gone_is_not_sent() -> None:
     gone = asyncio.Event()
     made = []
 
-    async def parts() -> AsyncGenerator[InPieces, None]:
-        yield InPieces([bytes(10)])
+    async def parts() -> AsyncGenerator[ChunkedMessage, None]:
+        yield ChunkedMessage([bytes(10)])
         with suppress(asyncio.CancelledError):
             await gone.wait()
         for _ in range(5):
             made.append(bytes(1_000))
-            yield InPieces([made[-1]])
+            yield ChunkedMessage([made[-1]])
 
-    async def answer(_request: bytes, _call: Call) -> Flowing:
-        return Flowing(5_010, parts())
+    async def answer(_request: bytes, _call: CallContext) -> LazyMessage:
+        return LazyMessage(5_010, parts())
 
     async def scene(site: Site) -> None:
         peer = await site.connect(SHUT)
@@ -263,14 +275,14 @@ def test_a_part_produced_after_the_client_has_gone_is_not_sent() -> None:
         assert len(made) == 1
         assert held_bytes(peer) == 0
 
-    serving(scene, Method("/t.T/Late", Kind.UNARY, bytes, answer))
+    serving(scene, GrpcMethod("/t.T/Late", MethodKind.UNARY, bytes, answer))
 
 
 def test_a_chunked_response_is_limited_to_the_maximum_message_size() -> None:
     piece = bytes(1 << 20)  # one object, repeated
 
-    async def answer(_request: bytes, _call: Call) -> InPieces:
-        return InPieces([piece] * (1 << 11))
+    async def answer(_request: bytes, _call: CallContext) -> ChunkedMessage:
+        return ChunkedMessage([piece] * (1 << 11))
 
     async def scene(site: Site) -> None:
         peer = await site.connect(SHUT)
@@ -278,7 +290,7 @@ def test_a_chunked_response_is_limited_to_the_maximum_message_size() -> None:
         text = "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"
         assert found.status == (Code.RESOURCE_EXHAUSTED, text)
 
-    serving(scene, Method("/t.T/Brook", Kind.UNARY, bytes, answer))
+    serving(scene, GrpcMethod("/t.T/Brook", MethodKind.UNARY, bytes, answer))
 
 
 def test_streams_take_turns_frame_by_frame() -> None:
@@ -306,7 +318,7 @@ def test_streams_take_turns_frame_by_frame() -> None:
 def test_an_unread_request_stream_closes_its_window() -> None:
     go, taken = asyncio.Event(), []
 
-    async def reads_late(requests: Any, _send: Any, _call: Call) -> None:
+    async def reads_late(requests: Any, _send: Any, _call: CallContext) -> None:
         await go.wait()
         taken.extend([request async for request in requests])
 
@@ -321,7 +333,7 @@ def test_an_unread_request_stream_closes_its_window() -> None:
         assert [one for one in peer.of_kind(h2.WINDOW_UPDATE) if one.stream_id == 1] == []
         stream = peer.transport.protocol.connection.streams[1]
         assert stream.receive_window < len(message)
-        assert stream.owed_bytes <= MOST_QUEUED_MESSAGES * len(message)
+        assert stream.unacknowledged_bytes <= MAX_QUEUED_MESSAGES * len(message)
         go.set()
         await peer.send()
         assert [one for one in peer.of_kind(h2.WINDOW_UPDATE) if one.stream_id == 1] != []
@@ -331,7 +343,7 @@ def test_an_unread_request_stream_closes_its_window() -> None:
 
     serving(
         scene,
-        Method("/t.T/Late", Kind.BIDI, bytes, reads_late),
+        GrpcMethod("/t.T/Late", MethodKind.BIDI, bytes, reads_late),
         limits=ROOMY,
         h2_limits=H2Limits(stream_window_bytes=window),
     )
@@ -369,7 +381,7 @@ def test_a_bidi_call_responds_to_each_message_as_it_arrives() -> None:
 
 @pytest.mark.parametrize("fields", [(), ((b"grpc-encoding", b"gzip"),)])
 def test_messages_sent_at_once_arrive_one_by_one(fields: tuple[tuple[bytes, bytes], ...]) -> None:
-    async def several(_request: bytes, send: Any, _call: Call) -> None:
+    async def several(_request: bytes, send: Any, _call: CallContext) -> None:
         await send([b"one", b"", b"three" * 100])
 
     async def scene(site: Site) -> None:
@@ -380,11 +392,11 @@ def test_messages_sent_at_once_arrive_one_by_one(fields: tuple[tuple[bytes, byte
         assert {packed for packed, _ in answer.messages} == {len(fields)}
         assert len(peer.of_kind(h2.DATA)) == 1
 
-    serving(scene, Method("/t.T/Several", Kind.SERVER_STREAM, bytes, several))
+    serving(scene, GrpcMethod("/t.T/Several", MethodKind.SERVER_STREAM, bytes, several))
 
 
 def test_a_handler_that_ends_early_resets_the_request_stream() -> None:
-    async def first_only(requests: Any, send: Any, _call: Call) -> None:
+    async def first_only(requests: Any, send: Any, _call: CallContext) -> None:
         async for request in requests:
             await send(request)
             return
@@ -400,14 +412,14 @@ def test_a_handler_that_ends_early_resets_the_request_stream() -> None:
         assert (await peer.call("/t.T/First", QUESTION)).status == (Code.OK, "")
         assert peer.goaways == []
 
-    serving(scene, Method("/t.T/First", Kind.BIDI, bytes, first_only))
+    serving(scene, GrpcMethod("/t.T/First", MethodKind.BIDI, bytes, first_only))
 
 
-def never_reads() -> Method:
-    async def sleeps(_requests: Any, _send: Any, _call: Call) -> None:
+def never_reads() -> GrpcMethod:
+    async def sleeps(_requests: Any, _send: Any, _call: CallContext) -> None:
         await asyncio.sleep(10**6)
 
-    return Method("/t.T/Sleeps", Kind.BIDI, bytes, sleeps)
+    return GrpcMethod("/t.T/Sleeps", MethodKind.BIDI, bytes, sleeps)
 
 
 @pytest.mark.parametrize(
@@ -420,7 +432,7 @@ def never_reads() -> Method:
 )
 def test_buffered_requests_are_limited_across_all_connections(path: str, body: bytes) -> None:
     async def scene(site: Site) -> None:
-        most = LIMITS.partial_bytes // (1_000 + 5 + MESSAGE_BYTES)
+        most = LIMITS.max_incomplete_request_bytes // (1_000 + 5 + MESSAGE_OVERHEAD_BYTES)
         peers = [await site.connect() for _ in range(most + 3)]
         answers = [await peer.call(path, body, end=False) for peer in peers]
         refused = [one for one in answers if one.ended]
@@ -432,11 +444,11 @@ def test_buffered_requests_are_limited_across_all_connections(path: str, body: b
         assert refused == answers[: len(refused)], "others than the oldest gave way"
         assert [one.status for one in refused] == [FULL] * len(refused)
         assert (await peers[0].call("/t.T/Unary", QUESTION)).status == (Code.OK, "")
-        before = site.budget.left_bytes
+        before = site.budget.available_bytes
         await peers[-1].send(h2.rst_stream(1))
         peers[-2].transport.reset()
         await settle()
-        assert site.budget.left_bytes >= before + 2 * (len(body) - 5)
+        assert site.budget.available_bytes >= before + 2 * (len(body) - 5)
 
     serving(scene, *Echo().methods, never_reads())
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.http.grpc.messages import Assembler
-from dqlite_py.http.grpc.service import Call, Code, Kind, Method, Refused
+from dqlite_py.http.grpc.messages import MessageAssembler
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from tests.http.grpc_site import LIMITS, Answer, Echo, Site, serving
 from tests.kit import raw_h2 as h2
 
@@ -138,10 +138,10 @@ def test_the_limit_holds_after_decompression() -> None:
 def test_a_compression_bomb_uses_no_more_memory_than_the_message_limit() -> None:
     bomb = zlib.compressobj(9, zlib.DEFLATED, 31)
     squeezed = b"".join(bomb.compress(bytes(1 << 20)) for _ in range(64)) + bomb.flush()
-    assembler = Assembler(1 << 20, gzip=True)
+    assembler = MessageAssembler(1 << 20, gzip=True)
     tracemalloc.start()
     try:
-        with pytest.raises(Refused, match="RESOURCE_EXHAUSTED"):
+        with pytest.raises(GrpcError, match="RESOURCE_EXHAUSTED"):
             assembler.feed(b"\x01" + h2.u32(len(squeezed)) + squeezed)
         assert tracemalloc.get_traced_memory()[1] < 4 << 20
     finally:
@@ -149,7 +149,7 @@ def test_a_compression_bomb_uses_no_more_memory_than_the_message_limit() -> None
 
 
 def test_an_incomplete_message_in_tiny_frames_has_little_memory_overhead() -> None:
-    assembler = Assembler(1 << 20, gzip=False)
+    assembler = MessageAssembler(1 << 20, gzip=False)
     assembler.feed(h2.message(b"", declared=1 << 20))
     piece = 0
     tracemalloc.start()
@@ -159,7 +159,7 @@ def test_an_incomplete_message_in_tiny_frames_has_little_memory_overhead() -> No
         assert tracemalloc.get_traced_memory()[0] < 600_000
     finally:
         tracemalloc.stop()
-    assert assembler.held_bytes == PREFIX_BYTES + 2 * (piece + 1)
+    assert assembler.buffered_bytes == PREFIX_BYTES + 2 * (piece + 1)
 
 
 @pytest.mark.parametrize("kind", [UNARY, STREAM])
@@ -205,19 +205,19 @@ def test_a_request_stream_may_be_empty_but_not_truncated() -> None:
 @pytest.mark.parametrize(
     ("kind", "words"),
     [
-        (Kind.UNARY, "grpc: error unmarshalling request:"),
-        (Kind.SERVER_STREAM, "grpc: failed to unmarshal the received message"),
-        (Kind.BIDI, "grpc: failed to unmarshal the received message"),
+        (MethodKind.UNARY, "grpc: error unmarshalling request:"),
+        (MethodKind.SERVER_STREAM, "grpc: failed to unmarshal the received message"),
+        (MethodKind.BIDI, "grpc: failed to unmarshal the received message"),
     ],
 )
-def test_undecodable_requests_are_rejected_with_the_reason(kind: Kind, words: str) -> None:
+def test_undecodable_requests_are_rejected_with_the_reason(kind: MethodKind, words: str) -> None:
     def decode(_data: bytes) -> Any:
         raise ValueError("no such thing")
 
-    async def never(_request: Any, _call: Call) -> bytes:
+    async def never(_request: Any, _call: CallContext) -> bytes:
         raise AssertionError
 
-    async def reads(requests: Any, _send: Any, _call: Call) -> None:
+    async def reads(requests: Any, _send: Any, _call: CallContext) -> None:
         async for _ in requests:
             raise AssertionError
 
@@ -226,17 +226,17 @@ def test_undecodable_requests_are_rejected_with_the_reason(kind: Kind, words: st
         answer = await peer.call("/t.T/Never", h2.message(b"x"))
         assert answer.status == (Code.INTERNAL, f"{words} no such thing")
 
-    handler = reads if kind is Kind.BIDI else never
-    site = serving(scene, Method("/t.T/Never", kind, decode, handler))
+    handler = reads if kind is MethodKind.BIDI else never
+    site = serving(scene, GrpcMethod("/t.T/Never", kind, decode, handler))
     assert site.failures == [], "a client's mistake was reported as the server's"
 
 
-@pytest.mark.parametrize("kind", [Kind.UNARY, Kind.SERVER_STREAM])
-def test_a_handler_that_returns_a_non_message_fails_the_call(kind: Kind) -> None:
-    async def unary(_request: bytes, _call: Call) -> Any:
+@pytest.mark.parametrize("kind", [MethodKind.UNARY, MethodKind.SERVER_STREAM])
+def test_a_handler_that_returns_a_non_message_fails_the_call(kind: MethodKind) -> None:
+    async def unary(_request: bytes, _call: CallContext) -> Any:
         return None
 
-    async def stream(_request: bytes, send: Any, _call: Call) -> None:
+    async def stream(_request: bytes, send: Any, _call: CallContext) -> None:
         await send(None)
 
     async def scene(site: Site) -> None:
@@ -244,8 +244,8 @@ def test_a_handler_that_returns_a_non_message_fails_the_call(kind: Kind) -> None
         answer = await peer.call("/t.T/Odd", h2.message(b"x"))
         assert answer.status[0] == Code.INTERNAL
 
-    handler = unary if kind is Kind.UNARY else stream
-    site = serving(scene, Method("/t.T/Odd", kind, bytes, handler))
+    handler = unary if kind is MethodKind.UNARY else stream
+    site = serving(scene, GrpcMethod("/t.T/Odd", kind, bytes, handler))
     assert site.handled == [("/t.T/Odd", Code.INTERNAL)]
     assert len(site.failures) == 1
 
@@ -253,7 +253,7 @@ def test_a_handler_that_returns_a_non_message_fails_the_call(kind: Kind) -> None
 def test_a_response_of_any_size_is_sent() -> None:
     size = 3_000_000
 
-    async def large(_request: bytes, _call: Call) -> bytes:
+    async def large(_request: bytes, _call: CallContext) -> bytes:
         return bytes(size)
 
     async def scene(site: Site) -> None:
@@ -264,4 +264,4 @@ def test_a_response_of_any_size_is_sent() -> None:
         assert answer.messages == [(0, bytes(size))]
         assert answer.status == (Code.OK, "")
 
-    serving(scene, Method("/t.T/Large", Kind.UNARY, bytes, large))
+    serving(scene, GrpcMethod("/t.T/Large", MethodKind.UNARY, bytes, large))

@@ -8,8 +8,8 @@ from urllib.parse import unquote
 
 import pytest
 
-from dqlite_py.http.grpc.messages import percent_encoded
-from dqlite_py.http.grpc.service import Call, Code, Kind, Method, Refused
+from dqlite_py.http.grpc.messages import percent_encode
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from tests.http.grpc_site import Answer, Echo, Site, serving
 from tests.kit import raw_h2 as h2
 
@@ -40,7 +40,7 @@ def test_a_handler_gets_the_metadata_without_the_protocol_headers() -> None:
         (b"hasleader", b"true"),
     )
     assert echo.calls[0].metadata == {"token": "abc", "hasleader": "true"}
-    assert echo.calls[0].remaining_s == 9.0
+    assert echo.calls[0].time_to_deadline_s == 9.0
 
 
 def test_the_first_value_of_a_repeated_key_is_used() -> None:
@@ -50,7 +50,9 @@ def test_the_first_value_of_a_repeated_key_is_used() -> None:
 
 def test_calls_without_metadata_and_deadline_have_none() -> None:
     echo, _ = called()
-    assert echo.calls == [Call({}, None, None, client="198.51.100.1", takes_flowing=True)]
+    assert echo.calls == [
+        CallContext({}, None, None, client_address="198.51.100.1", accepts_lazy_message=True)
+    ]
 
 
 def test_equal_headers_are_parsed_only_once() -> None:
@@ -156,23 +158,23 @@ TEXTS = (
 
 @pytest.mark.parametrize("text", TEXTS)
 def test_a_status_message_may_have_any_characters(text: str) -> None:
-    travelling = percent_encoded(text)
+    travelling = percent_encode(text)
     assert all(0x20 <= octet <= 0x7E for octet in travelling)
     assert unquote(travelling.decode("ascii")) == text
 
 
 def test_status_messages_are_percent_encoded_as_utf_8() -> None:
-    assert percent_encoded("a%é~") == b"a%25%C3%A9~"
+    assert percent_encode("a%é~") == b"a%25%C3%A9~"
 
 
 def test_a_lone_surrogate_in_a_status_message_is_harmless() -> None:
-    assert percent_encoded("\udc80") == b"?"
+    assert percent_encode("\udc80") == b"?"
 
 
 @pytest.mark.parametrize("code", [code for code in Code if code is not Code.OK])
 def test_a_handlers_grpc_error_becomes_the_status(code: Code) -> None:
-    async def refuses(_request: bytes, _call: Call) -> bytes:
-        raise Refused(code, "because of ü")
+    async def refuses(_request: bytes, _call: CallContext) -> bytes:
+        raise GrpcError(code, "because of ü")
 
     async def scene(site: Site) -> None:
         peer = await site.connect()
@@ -180,14 +182,14 @@ def test_a_handlers_grpc_error_becomes_the_status(code: Code) -> None:
         assert answer.status == (code, "because of %C3%BC")
         assert answer.trailers_only
 
-    site = serving(scene, Method("/t.T/Refuses", Kind.UNARY, bytes, refuses))
+    site = serving(scene, GrpcMethod("/t.T/Refuses", MethodKind.UNARY, bytes, refuses))
     assert site.handled == [("/t.T/Refuses", code)]
     assert site.failures == []
 
 
 @pytest.mark.parametrize("sent", [0, 2])
 def test_a_handlers_exception_is_sent_and_reported(sent: int) -> None:
-    async def fails(_request: bytes, send: Any, _call: Call) -> None:
+    async def fails(_request: bytes, send: Any, _call: CallContext) -> None:
         for _ in range(sent):
             await send(b"one")
         raise ValueError("oh")
@@ -199,12 +201,12 @@ def test_a_handlers_exception_is_sent_and_reported(sent: int) -> None:
         assert len(answer.messages) == sent
         assert answer.trailers_only == (not sent)
 
-    site = serving(scene, Method("/t.T/Fails", Kind.SERVER_STREAM, bytes, fails))
+    site = serving(scene, GrpcMethod("/t.T/Fails", MethodKind.SERVER_STREAM, bytes, fails))
     assert site.failures == [("/t.T/Fails", "ValueError('oh')")]
 
 
 def test_a_stream_without_messages_has_a_head_and_trailers() -> None:
-    async def silent(_request: bytes, _send: Any, _call: Call) -> None:
+    async def silent(_request: bytes, _send: Any, _call: CallContext) -> None:
         return
 
     async def scene(site: Site) -> None:
@@ -215,7 +217,7 @@ def test_a_stream_without_messages_has_a_head_and_trailers() -> None:
             ["grpc-status"],
         ]
 
-    serving(scene, Method("/t.T/Silent", Kind.SERVER_STREAM, bytes, silent))
+    serving(scene, GrpcMethod("/t.T/Silent", MethodKind.SERVER_STREAM, bytes, silent))
 
 
 def test_handlers_get_the_common_name_of_the_client_certificate() -> None:

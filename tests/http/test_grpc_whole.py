@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dqlite_py.http.grpc.service import Call, Code, Kind, Method, Refused
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.settings import H2Limits
-from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.answers import Promise
 from tests.http.grpc_site import WIDE, Peer, Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
@@ -19,21 +19,23 @@ class Echo:
     def __init__(self) -> None:
         self.at_once: list[bytes] = []
         self.handled: list[bytes] = []
-        self.answers: list[Answer[bytes]] = []
-        self.method = Method(PATH, Kind.UNARY, bytes, self._handle, at_once=self._answer)
+        self.answers: list[Promise[bytes]] = []
+        self.method = GrpcMethod(
+            PATH, MethodKind.UNARY, bytes, self._handle, fast_path=self._answer
+        )
 
-    async def _handle(self, request: bytes, _call: Call) -> bytes:
+    async def _handle(self, request: bytes, _call: CallContext) -> bytes:
         self.handled.append(request)
         if request == b"bad":
-            raise Refused(Code.INVALID_ARGUMENT, "bad")
+            raise GrpcError(Code.INVALID_ARGUMENT, "bad")
         return request
 
-    def _answer(self, request: bytes, _call: Call) -> bytes | Answer[bytes] | None:
+    def _answer(self, request: bytes, _call: CallContext) -> bytes | Promise[bytes] | None:
         self.at_once.append(request)
         if request == b"bad":
-            raise Refused(Code.INVALID_ARGUMENT, "never told")
+            raise GrpcError(Code.INVALID_ARGUMENT, "never told")
         if request == b"later":
-            self.answers.append(Answer())
+            self.answers.append(Promise())
             return self.answers[-1]
         return None if request == b"busy" else request
 

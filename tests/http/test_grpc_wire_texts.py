@@ -7,17 +7,17 @@ from urllib.parse import unquote
 
 import pytest
 
-from dqlite_py.http.grpc.call import read
-from dqlite_py.http.grpc.messages import PREFIX, Assembler, percent_encoded
-from dqlite_py.http.grpc.service import Call, Code, Kind, Method, Refused
-from dqlite_py.http.h2.request_head import HeadReader, RequestHead
+from dqlite_py.http.grpc.call import parse_call_headers
+from dqlite_py.http.grpc.messages import MESSAGE_PREFIX, MessageAssembler, percent_encode
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
+from dqlite_py.http.h2.request_head import RequestHead, RequestHeadParser
 
 
 @pytest.mark.parametrize(
     "text", ["", "plain text", " before", "behind ", " ", "100 %", "größer ", "a\tb\n", "\x7f"]
 )
 def test_a_status_message_is_a_valid_header_value_and_round_trips(text: str) -> None:
-    value = percent_encoded(text)
+    value = percent_encode(text)
     assert value == value.strip()
     assert all(0x20 <= octet <= 0x7E for octet in value)
     assert unquote(value.decode("ascii")) == text
@@ -26,27 +26,27 @@ def test_a_status_message_is_a_valid_header_value_and_round_trips(text: str) -> 
 @pytest.mark.parametrize("more", [gzip.compress(b"more", mtime=0), b"garbage", b"\x00"])
 def test_a_compressed_message_with_trailing_data_is_rejected(more: bytes) -> None:
     packed = gzip.compress(b"message", mtime=0)
-    whole = PREFIX.pack(1, len(packed)) + packed
-    assert Assembler(1000, gzip=True).feed(whole) == [b"message"]
+    whole = MESSAGE_PREFIX.pack(1, len(packed)) + packed
+    assert MessageAssembler(1000, gzip=True).feed(whole) == [b"message"]
     packed += more
-    with pytest.raises(Refused, match="failed to decompress"):
-        Assembler(1000, gzip=True).feed(PREFIX.pack(1, len(packed)) + packed)
+    with pytest.raises(GrpcError, match="failed to decompress"):
+        MessageAssembler(1000, gzip=True).feed(MESSAGE_PREFIX.pack(1, len(packed)) + packed)
 
 
 @pytest.mark.parametrize("verb", [b"GET", b"PUT", b"post", b"\xff"])
 def test_a_call_must_use_post(verb: bytes) -> None:
-    async def handler(_request: bytes, _call: Call) -> bytes:
+    async def handler(_request: bytes, _call: CallContext) -> bytes:
         return b""
 
-    methods = {b"/a.B/C": Method("/a.B/C", Kind.UNARY, bytes, handler)}
+    methods = {b"/a.B/C": GrpcMethod("/a.B/C", MethodKind.UNARY, bytes, handler)}
 
     def head(method: bytes) -> RequestHead:
-        return HeadReader().read(
+        return RequestHeadParser().parse(
             ((b":method", method), (b":scheme", b"http"), (b":path", b"/a.B/C"))
         )
 
-    assert read(head(b"POST"), methods, None).method is methods[b"/a.B/C"]
-    refused = read(head(verb), methods, None)
+    assert parse_call_headers(head(b"POST"), methods, None).method is methods[b"/a.B/C"]
+    refused = parse_call_headers(head(verb), methods, None)
     assert refused.method is None
-    assert refused.refusal is not None
-    assert refused.refusal.code is Code.INTERNAL
+    assert refused.error is not None
+    assert refused.error.code is Code.INTERNAL

@@ -13,7 +13,7 @@ from tests.http.test_h1_conversation import echo, measure
 from tests.kit.fake_transport import settle
 
 POST_CHUNKED = get("/", "transfer-encoding: chunked", method="POST")
-TOO_LONG = "a" * (LIMITS.header_bytes + 1)
+TOO_LONG = "a" * (LIMITS.max_header_bytes + 1)
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_a_handler_that_does_not_read_stops_the_client() -> None:
         for _ in range(18):
             await site.send(b"x" * 500)
         assert not site.transport.reading
-        buffered = len(site.protocol._wire._inbox)
+        buffered = len(site.protocol._transport._inbox)
         assert buffered <= LIMITS.read_ahead_bytes + 500
         wanted.set()
         await settle()
@@ -400,7 +400,7 @@ def test_damaged_input_closes_the_connection_cleanly(seed: int) -> None:
             del data[:size]
             await settle(random.randrange(10))
         site.transport.end()
-        await asyncio.sleep(LIMITS.idle_s + 10.0)
+        await asyncio.sleep(LIMITS.idle_timeout_s + 10.0)
         assert site.transport.lost
 
     assert serving(scenario, echo).reports == []

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.http.connections import ConnectionLimits, Connections
-from dqlite_py.http.grpc.service import Budget, GrpcLimits, GrpcService
-from dqlite_py.http.h2_protocol import TURN_BYTES, H2Protocol, H2Setting
+from dqlite_py.http.connections import ConnectionLimits, ConnectionRegistry
+from dqlite_py.http.grpc.service import GrpcLimits, GrpcService, RequestMemoryBudget
+from dqlite_py.http.h2_protocol import SLICE_BYTES, H2Config, H2Protocol
 from dqlite_py.http.owner import TaskOwner
-from dqlite_py.http.turns import Turns
+from dqlite_py.http.turns import FairScheduler
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.loop.askers import Client
+from dqlite_py.loop.askers import ClientState
 from tests.http.conversation import Conversation
 from tests.http.noted_calls import NotedCalls
 from tests.kit import raw_h2 as h2
@@ -25,11 +25,11 @@ class Site:
 
     def __init__(self, limits: ConnectionLimits | None = None) -> None:
         self.ended: list[str] = []
-        self.connections = Connections(limits or ConnectionLimits(), self.ended.append)
+        self.connections = ConnectionRegistry(limits or ConnectionLimits(), self.ended.append)
         self.owner = TaskOwner(self._failed)
         failed = self._failed
-        service = GrpcService({}, NotedCalls(), GrpcLimits(), Budget(1 << 20))
-        self.setting = H2Setting(service, self._answer, failed)
+        service = GrpcService({}, NotedCalls(), GrpcLimits(), RequestMemoryBudget(1 << 20))
+        self.setting = H2Config(service, self._answer, failed)
 
     def connect(self) -> FakeTransport:
         protocol = H2Protocol(
@@ -68,7 +68,7 @@ def test_other_clients_are_served_while_one_sends_a_lot() -> None:
         site = Site()
         greedy, modest = site.connect(), site.connect()
         frame = h2.frame(0x99, 0, 0, bytes(4_000))  # few enough frames to avoid throttling
-        greedy.receive(frame * (20 * TURN_BYTES // len(frame)))
+        greedy.receive(frame * (20 * SLICE_BYTES // len(frame)))
         modest.receive(h2.ping(b"and me??"))
         await asyncio.sleep(0)
         assert acks(modest) == 1
@@ -80,7 +80,7 @@ def test_other_clients_are_served_while_one_sends_a_lot() -> None:
     asyncio.run(scene())
 
 
-@pytest.mark.parametrize("cut", [1, 9, TURN_BYTES - 1, TURN_BYTES, TURN_BYTES + 1, 100_000])
+@pytest.mark.parametrize("cut", [1, 9, SLICE_BYTES - 1, SLICE_BYTES, SLICE_BYTES + 1, 100_000])
 def test_no_input_is_lost_or_reordered_between_time_slices(cut: int) -> None:
     async def scene() -> None:
         site = Site()
@@ -139,7 +139,7 @@ def test_a_header_list_a_little_too_large_resets_its_stream_only() -> None:
     more = [(b"x-%d" % number, b"v" * 1_000) for number in range(70)]
     block = h2.block([*h2.REQUEST, *more])
     parts = [block[at : at + 16_000] for at in range(0, len(block), 16_000)]
-    assert len(block) > talk.limits.header_list_bytes - 70 * 32
+    assert len(block) > talk.limits.max_header_list_bytes - 70 * 32
     frames = [h2.headers(1, parts[0], end_headers=False, end_stream=True)]
     frames += [h2.continuation(1, part, end_headers=part is parts[-1]) for part in parts[1:]]
     heard = talk.say(*frames)
@@ -152,7 +152,7 @@ def test_a_header_list_a_little_too_large_resets_its_stream_only() -> None:
 
 def test_the_largest_backlog_is_disconnected_when_the_total_is_too_large() -> None:
     async def scene() -> None:
-        site = Site(ConnectionLimits(unsent_bytes=1_000_000))
+        site = Site(ConnectionLimits(max_unsent_bytes=1_000_000))
         readers = [site.connect(), site.connect(), site.connect()]
         for size, reader in zip((300_000, 350_000, 320_000), readers, strict=True):
             request(reader, size)
@@ -175,23 +175,23 @@ def test_a_response_counts_in_full_until_its_last_byte_is_sent() -> None:
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 999)), h2.headers(1, end_stream=True))
     talk.answer(1, bytes(1_000))
-    assert talk.connection.sender.held_bytes >= 1_000
+    assert talk.connection.sender.queued_bytes >= 1_000
     talk.say(h2.window_update(1, 1))
-    assert talk.connection.sender.held_bytes == 0
+    assert talk.connection.sender.queued_bytes == 0
 
 
 def test_a_client_is_paused_while_its_backlog_exceeds_its_share() -> None:
     async def scene() -> None:
-        site = Site(ConnectionLimits(untaken_bytes=1_000))
-        connections, client, protocol = site.connections, Client(), site.connect().protocol
+        site = Site(ConnectionLimits(max_unary_backlog_bytes=1_000))
+        connections, client, protocol = site.connections, ClientState(), site.connect().protocol
         went_on: list[int] = []
         for untaken_bytes, behind in ((1_000, False), (1_001, True), (501, True), (500, False)):
-            connections.holds(protocol, 2_000, client, untaken_bytes)
-            assert client.behind == behind
+            connections.set_unsent_bytes(protocol, 2_000, client, untaken_bytes)
+            assert client.reads_paused == behind
             if behind:
-                client.when_caught_up(lambda size=untaken_bytes: went_on.append(size))
+                client.call_when_resumed(lambda size=untaken_bytes: went_on.append(size))
         assert went_on == [1_001, 501]
-        assert connections.untaken.held_back == 1
+        assert connections.backpressure.pause_count == 1
 
     asyncio.run(scene())
 
@@ -200,16 +200,16 @@ def test_a_stalled_response_pauses_nothing_below_the_total_limit() -> None:
     """The connection may belong to a proxy whose other users do read their responses."""
 
     async def scene() -> None:
-        site = Site(ConnectionLimits(untaken_bytes=1_000))
-        clients = [(site.connect().protocol, Client()) for _ in range(10)]
+        site = Site(ConnectionLimits(max_unary_backlog_bytes=1_000))
+        clients = [(site.connect().protocol, ClientState()) for _ in range(10)]
         for size_bytes, (protocol, client) in zip([550, *[50] * 9], clients, strict=True):
-            site.connections.holds(protocol, size_bytes, client, size_bytes)
+            site.connections.set_unsent_bytes(protocol, size_bytes, client, size_bytes)
         (proxy, client), (other, _) = clients[:2]
-        site.connections.holds(proxy, 550, client, 550)
-        assert not client.behind
-        site.connections.holds(other, 51, clients[1][1], 51)
-        site.connections.holds(proxy, 550, client, 550)
-        assert client.behind
+        site.connections.set_unsent_bytes(proxy, 550, client, 550)
+        assert not client.reads_paused
+        site.connections.set_unsent_bytes(other, 51, clients[1][1], 51)
+        site.connections.set_unsent_bytes(proxy, 550, client, 550)
+        assert client.reads_paused
 
     asyncio.run(scene())
 
@@ -219,20 +219,20 @@ def test_a_paused_client_resumes_when_others_free_memory(ends: bool) -> None:
     """The client may wait for the next response before it reads the last, and send nothing."""
 
     async def scene() -> None:
-        site = Site(ConnectionLimits(untaken_bytes=1_000))
+        site = Site(ConnectionLimits(max_unary_backlog_bytes=1_000))
         transports = [site.connect() for _ in range(3)]
         await settled()
         for one in transports:
-            site.connections.holds(one.protocol, 400, one.protocol.asker, 400)
+            site.connections.set_unsent_bytes(one.protocol, 400, one.protocol.client, 400)
         *others, silent = transports
         for one in others:
-            assert silent.protocol.asker.behind
+            assert silent.protocol.client.backlogged_client
             if ends:
                 one.reset()
                 await settled()
             else:
-                site.connections.holds(one.protocol, 0, one.protocol.asker, 0)
-        assert not silent.protocol.asker.behind
+                site.connections.set_unsent_bytes(one.protocol, 0, one.protocol.client, 0)
+        assert not silent.protocol.client.backlogged_client
 
     asyncio.run(scene())
 
@@ -256,13 +256,13 @@ def test_only_unary_responses_count_as_backlog() -> None:
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)))
     talk.say(h2.headers(1, end_stream=True), h2.headers(3, end_stream=True))
     connection = talk.connection
-    connection.data(connection.streams[1], bytes(1_000), end=False)
-    connection.respond(connection.streams[3], b"", bytes(2_000), b"")
-    assert connection.sender.untaken_bytes == 2_000
+    connection.send_data(connection.streams[1], bytes(1_000), end=False)
+    connection.send_response(connection.streams[3], b"", bytes(2_000), b"")
+    assert connection.sender.unary_backlog_bytes == 2_000
     talk.say(h2.window_update(3, 1_999))
-    assert connection.sender.untaken_bytes == 2_000
+    assert connection.sender.unary_backlog_bytes == 2_000
     talk.say(h2.window_update(3, 1))
-    assert connection.sender.untaken_bytes == 0
+    assert connection.sender.unary_backlog_bytes == 0
 
 
 def test_a_reset_stream_releases_its_queued_data() -> None:
@@ -270,7 +270,7 @@ def test_a_reset_stream_releases_its_queued_data() -> None:
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)), h2.headers(1, end_stream=True))
     talk.answer(1, bytes(1_000))
     talk.say(h2.rst_stream(1))
-    assert talk.connection.sender.held_bytes == 0
+    assert talk.connection.sender.queued_bytes == 0
 
 
 def request(reader: FakeTransport, size: int) -> None:
@@ -285,11 +285,11 @@ class Heard:
     """A ``Schedulable`` that runs one time slice, or raises."""
 
     def __init__(self, *, suspect: bool, fails: bool) -> None:
-        self.suspect = suspect
+        self.is_throttled = suspect
         self.heard = asyncio.Event()
         self._fails = fails
 
-    def take_turn(self) -> bool:
+    def process_input(self) -> bool:
         if self._fails:
             raise RuntimeError("a defect")
         self.heard.set()
@@ -301,9 +301,9 @@ def test_an_exception_in_one_connection_does_not_stall_the_others(suspect: bool)
     async def main() -> None:
         told: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-        turns, other = Turns(), Heard(suspect=suspect, fails=False)
-        turns.wait(Heard(suspect=suspect, fails=True))
-        turns.wait(other)
+        turns, other = FairScheduler(), Heard(suspect=suspect, fails=False)
+        turns.enqueue(Heard(suspect=suspect, fails=True))
+        turns.enqueue(other)
         async with asyncio.timeout(60):
             await other.heard.wait()
         assert [str(context["exception"]) for context in told] == ["a defect"]

@@ -45,12 +45,12 @@ def test_the_last_stream_id_of_goaway_does_not_grow() -> None:
     """Found by frames:1:20 and frames:1:29: a second GOAWAY admitted streams opened in between."""
     talk = Conversation()
     talk.say(h2.headers(1))
-    talk.connection.announce_leaving()
-    talk.connection.leave()
+    talk.connection.announce_shutdown()
+    talk.connection.refuse_new_streams()
     assert [one.last_stream_id for one in talk.hear()] == [h2.LARGEST_WINDOW, 1]
     assert [one.code for one in talk.say(h2.headers(3))] == [h2.REFUSED_STREAM]
-    talk.connection.leave()
-    talk.connection.announce_leaving()
+    talk.connection.refuse_new_streams()
+    talk.connection.announce_shutdown()
     assert talk.hear() == []
     assert [one.code for one in talk.say(h2.headers(5))] == [h2.REFUSED_STREAM]
 
@@ -65,13 +65,13 @@ def test_a_body_ends_although_no_window_is_left() -> None:
     talk = Conversation()
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 6)), h2.headers(1, end_stream=True))
     stream, encode = talk.stream(1), talk.connection.encoder.encode
-    talk.connection.sender.room = False
-    talk.connection.headers(stream, encode([(b":status", b"200")]), end=False)
-    talk.connection.data(stream, b"answer", end=False)
-    talk.connection.data(stream, b"", end=True)
+    talk.connection.sender.is_writable = False
+    talk.connection.send_headers(stream, encode([(b":status", b"200")]), end=False)
+    talk.connection.send_data(stream, b"answer", end=False)
+    talk.connection.send_data(stream, b"", end=True)
     assert [one.kind for one in talk.hear()] == [h2.HEADERS]
-    talk.connection.sender.room = True
-    talk.connection.pump()
+    talk.connection.sender.is_writable = True
+    talk.connection.send_queued_data()
     [frame] = talk.hear()
     assert (frame.payload, frame.flags) == (b"answer", h2.END_STREAM)
     assert not talk.connection.streams
@@ -82,10 +82,10 @@ def test_the_end_of_a_body_waits_for_a_negative_window() -> None:
     talk = Conversation()
     talk.say(h2.headers(1, end_stream=True))
     stream, encode = talk.stream(1), talk.connection.encoder.encode
-    talk.connection.headers(stream, encode([(b":status", b"200")]), end=False)
-    talk.connection.data(stream, b"answer", end=False)
+    talk.connection.send_headers(stream, encode([(b":status", b"200")]), end=False)
+    talk.connection.send_data(stream, b"answer", end=False)
     talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)))
-    talk.connection.data(stream, b"", end=True)
+    talk.connection.send_data(stream, b"", end=True)
     assert talk.say(h2.window_update(1, 5)) == []
     assert [one.flags for one in talk.say(h2.window_update(1, 2))] == [h2.END_STREAM]
 
@@ -96,13 +96,13 @@ def test_no_window_is_opened_for_a_stream_that_is_gone() -> None:
     talk.say(h2.headers(1), *[h2.data(1, bytes(h2.DEFAULT_FRAME))] * 10)
     stream = talk.stream(1)
     talk.say(h2.rst_stream(1))
-    talk.connection.consumed(stream, 10 * h2.DEFAULT_FRAME)
+    talk.connection.acknowledge_data(stream, 10 * h2.DEFAULT_FRAME)
     assert talk.hear() == []
 
 
 def test_the_first_frame_of_a_header_block_counts_against_the_limit() -> None:
     """Found by octets:1002:18: only CONTINUATION frames were checked against the limit."""
-    talk = Conversation(H2Limits(header_block_bytes=1_000))
+    talk = Conversation(H2Limits(max_header_block_bytes=1_000))
     talk.breaks(h2.headers(1, bytes(1_001), end_headers=False), code=h2.ENHANCE_YOUR_CALM)
 
 
@@ -110,7 +110,7 @@ def test_many_window_sizes_in_one_settings_frame_visit_each_stream_once() -> Non
     talk = Conversation()
     talk.say(*(h2.headers(number, end_stream=True) for number in range(1, 1_000, 2)))
     steps = 0
-    widen = talk.connection.sender.widen
+    widen = talk.connection.sender.increase_window
 
     class Counting(type(talk.connection.sender)):  # type: ignore[misc]
         __slots__ = ()
@@ -130,12 +130,12 @@ def test_many_window_sizes_in_one_settings_frame_visit_each_stream_once() -> Non
 def test_resets_in_response_to_ours_are_not_an_attack() -> None:
     """A client whose streams all end early resets each of them, as grpc-go does."""
     talk = Conversation()
-    count = talk.limits.resets.burst + 500
+    count = talk.limits.reset_rate.burst + 500
     numbers = range(1, 2 * count, 2)
     talk.say(*(h2.headers(number) for number in numbers))
     for number in numbers:
         encode = talk.connection.encoder.encode
-        talk.connection.headers(talk.stream(number), encode([(b":status", b"200")]), end=True)
+        talk.connection.send_headers(talk.stream(number), encode([(b":status", b"200")]), end=True)
     assert sum(one.kind == h2.RST_STREAM for one in talk.hear()) == count
     talk.say(*(h2.rst_stream(number, h2.NO_ERROR) for number in numbers))
     assert talk.seen.end is None
@@ -145,4 +145,4 @@ def test_resets_in_response_to_ours_are_not_an_attack() -> None:
 @pytest.mark.parametrize("frame", [h2.ping(ack=True), h2.settings(ack=True)])
 def test_a_flood_of_acknowledgements_is_an_attack(frame: bytes) -> None:
     talk = Conversation()
-    talk.breaks(*[frame] * (H2Limits().idle_frames.burst + 1), code=h2.ENHANCE_YOUR_CALM)
+    talk.breaks(*[frame] * (H2Limits().empty_frame_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)

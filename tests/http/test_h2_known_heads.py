@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from dqlite_py.http.h2.request_head import Fields, HeadReader, Malformed
+from dqlite_py.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHeadParser
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.conversation import Conversation
 from tests.kit import raw_h2 as h2
@@ -14,7 +14,7 @@ from tests.kit import raw_h2 as h2
 PSEUDO = ((b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a/B"))
 
 
-def heads(kind: str) -> list[Fields]:
+def heads(kind: str) -> list[HeaderFields]:
     """Return 2,000 different heads."""
     many = []
     for number in range(2_000):
@@ -33,11 +33,11 @@ def heads(kind: str) -> list[Fields]:
 
 @pytest.mark.parametrize("kind", ["long values", "long paths", "long names", "many fields"])
 def test_the_cache_of_heads_is_bounded(kind: str) -> None:
-    reader = HeadReader()
+    reader = RequestHeadParser()
     tracemalloc.start()
     try:
         for fields in heads(kind):
-            reader.read(fields)
+            reader.parse(fields)
         del fields
         assert tracemalloc.get_traced_memory()[0] < 1_000_000
     finally:
@@ -49,7 +49,7 @@ def large(number: int) -> bytes:
 
 
 def test_large_heads_of_open_streams_are_bounded_and_small_ones_are_not() -> None:
-    talk = Conversation(H2Limits(large_heads_bytes=105_000))
+    talk = Conversation(H2Limits(max_large_heads_bytes=105_000))
     for number in range(1, 100, 2):
         talk.say(large(number))
     assert len(talk.seen.requests) == 10
@@ -64,7 +64,7 @@ def test_large_heads_of_open_streams_are_bounded_and_small_ones_are_not() -> Non
 
 
 def test_large_heads_in_sequence_are_not_limited() -> None:
-    talk = Conversation(H2Limits(large_heads_bytes=15_000))
+    talk = Conversation(H2Limits(max_large_heads_bytes=15_000))
     for number in range(1, 1_000, 2):
         talk.say(large(number))
         talk.answer(number)
@@ -74,7 +74,7 @@ def test_large_heads_in_sequence_are_not_limited() -> None:
 
 def test_headers_repeated_by_index_count_at_full_size() -> None:
     """A 20-byte block can reference 60 kB of headers, which the handler then copies."""
-    talk = Conversation(H2Limits(large_heads_bytes=100_000))
+    talk = Conversation(H2Limits(max_large_heads_bytes=100_000))
     entry = b"\x40" + h2.field(b"x-large", b"v" * 3_000)[1:]
     talk.say(h2.headers(1, h2.block(h2.REQUEST) + entry))
     for number in (3, 5, 7):
@@ -83,14 +83,14 @@ def test_headers_repeated_by_index_count_at_full_size() -> None:
 
 
 def test_a_repeated_head_is_parsed_once() -> None:
-    reader = HeadReader()
+    reader = RequestHeadParser()
     fields = (*PSEUDO, (b"grpc-timeout", b"1S"))
-    assert reader.read(fields) is reader.read(tuple(fields[:]))
+    assert reader.parse(fields) is reader.parse(tuple(fields[:]))
 
 
 def test_an_uncached_head_is_validated_every_time() -> None:
-    reader = HeadReader()
+    reader = RequestHeadParser()
     bad = (*PSEUDO, (b"x-bad", b"\n" + b"v" * 1_000))
     for _ in range(3):
-        with pytest.raises(Malformed):
-            reader.read(bad)
+        with pytest.raises(MalformedHeaders):
+            reader.parse(bad)

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from dqlite_py.http.client_port import Bind
-from dqlite_py.http.h2_protocol import LINGER_BYTES, LINGER_S
+from dqlite_py.http.client_port import ListenerConfig
+from dqlite_py.http.h2_protocol import LINGER_S, MAX_LINGER_BYTES
 from tests.http.grpc_site import Echo, Peer, Site, serving
 from tests.http.test_client_port_stop import port
 from tests.kit import raw_h2 as h2
@@ -72,7 +72,7 @@ def test_lingering_times_out() -> None:
 def test_lingering_ends_after_too_much_input() -> None:
     async def scene(site: Site) -> None:
         peer = await broken(site)
-        for _ in range(LINGER_BYTES // 65_536):
+        for _ in range(MAX_LINGER_BYTES // 65_536):
             await peer.send(bytes(65_536))
             assert not peer.transport.closing
         await peer.send(b"x")
@@ -86,8 +86,8 @@ def test_shutdown_lingers_for_requests_that_cross_the_final_goaway() -> None:
         peer = await site.connect()
         peer.transport.stays = True
         assert (await peer.call("/t.T/Unary", h2.message(b"?"))).status == (0, "")
-        for connection in site.port.connections.all():
-            connection.leave()
+        for connection in site.port.connections.open_connections():
+            connection.close_gracefully()
         await settle()
         await peer.ponged()
         await settle()
@@ -111,7 +111,7 @@ def test_goaway_arrives_although_the_peer_is_still_sending(
 
     async def scene() -> None:
         server = port()
-        (number,) = await server.start([Bind("127.0.0.1", 0)])
+        (number,) = await server.start([ListenerConfig("127.0.0.1", 0)])
         loop = asyncio.get_running_loop()
         with socket.socket() as client:
             client.setblocking(False)

@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.h2.settings import H2Limits
-from dqlite_py.http.h2_protocol import SUSPECT_BYTES, TURN_BYTES
+from dqlite_py.http.h2_protocol import SLICE_BYTES, THROTTLED_SLICE_BYTES
 from tests.http.conversation import Conversation
 from tests.http.grpc_site import Echo, PortTransport, Site, serving
 from tests.kit import raw_h2 as h2
@@ -18,7 +18,7 @@ LIMITS = H2Limits()
 MANY = 9_999  # just below the limit of concurrent streams
 BLOCK = h2.block(h2.request_fields(b"/t.T/Waits"))
 FLOODERS = 50
-COUNT = LIMITS.resets.burst + 500
+COUNT = LIMITS.reset_rate.burst + 500
 
 
 def ids(count: int, first: int = 1) -> range:
@@ -35,10 +35,10 @@ def resets(numbers: range) -> bytes:
 
 def test_rapid_resets_end_the_connection() -> None:
     talk = Conversation()
-    talk.breaks(rapid(LIMITS.resets.burst + 1), code=h2.ENHANCE_YOUR_CALM)
+    talk.breaks(rapid(LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)
 
 
-@pytest.mark.parametrize("age_s", [0.0, LIMITS.old_stream_s - 0.01])
+@pytest.mark.parametrize("age_s", [0.0, LIMITS.free_reset_age_s - 0.01])
 def test_early_resets_are_penalized_however_many_streams_are_open(age_s: float) -> None:
     talk = Conversation()
     talk.say(requests(ids(MANY)))
@@ -50,7 +50,7 @@ def test_thousands_of_late_cancellations_are_not_penalized() -> None:
     talk = Conversation()
     for first in (1, 2 * MANY + 1):
         talk.say(requests(ids(MANY, first)))
-        talk.now_s += LIMITS.old_stream_s
+        talk.now_s += LIMITS.free_reset_age_s
         talk.say(resets(ids(MANY, first)))
         assert len(talk.connection.streams) == 0
     talk.alive()
@@ -78,18 +78,18 @@ def test_resets_at_a_known_deadline_are_not_rapid_resets() -> None:
 def test_a_second_reset_of_an_expired_stream_counts() -> None:
     talk = Conversation()
     talk.say(h2.headers(1, end_stream=True))
-    talk.connection.expire(talk.stream(1))
+    talk.connection.expect_reset(talk.stream(1))
     talk.answer(1)
     talk.say(h2.rst_stream(1))
-    talk.breaks(h2.rst_stream(1) * (LIMITS.resets.burst + 1), code=h2.ENHANCE_YOUR_CALM)
+    talk.breaks(h2.rst_stream(1) * (LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)
 
 
 def test_a_peer_that_calms_down_is_no_longer_throttled() -> None:
     talk = Conversation()
-    talk.say(rapid(LIMITS.resets.burst // 2))
-    assert talk.connection.suspect(talk.now_s)
-    talk.now_s += LIMITS.resets.burst / LIMITS.resets.per_s
-    assert not talk.connection.suspect(talk.now_s)
+    talk.say(rapid(LIMITS.reset_rate.burst // 2))
+    assert talk.connection.is_throttled(talk.now_s)
+    talk.now_s += LIMITS.reset_rate.burst / LIMITS.reset_rate.per_s
+    assert not talk.connection.is_throttled(talk.now_s)
 
 
 def test_many_floods_take_no_more_of_an_iteration_than_one() -> None:
@@ -99,8 +99,8 @@ def test_many_floods_take_no_more_of_an_iteration_than_one() -> None:
         pair = h2.headers(1, BLOCK) + h2.rst_stream(1)
         for one in flooders:
             one.receive(rapid(900))
-        assert begun(flooders) <= FLOODERS * TURN_BYTES // len(pair)
-        assert all(one.protocol.suspect for one in flooders)
+        assert begun(flooders) <= FLOODERS * SLICE_BYTES // len(pair)
+        assert all(one.protocol.is_throttled for one in flooders)
         looked_at = begun(flooders)
         for _ in range(20):
             number = modest.begin()
@@ -108,7 +108,7 @@ def test_many_floods_take_no_more_of_an_iteration_than_one() -> None:
             modest.transport.receive(h2.data(number, h2.message(b"?"), end_stream=True))
             await asyncio.sleep(0)
             now = begun(flooders)
-            assert now - looked_at <= SUSPECT_BYTES // len(pair) + 1
+            assert now - looked_at <= THROTTLED_SLICE_BYTES // len(pair) + 1
             looked_at = now
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -117,7 +117,7 @@ def test_many_floods_take_no_more_of_an_iteration_than_one() -> None:
         for one in flooders:
             one.reset()
 
-    serving(scene, *Echo().methods, connections=ConnectionLimits(connections_of_address=100))
+    serving(scene, *Echo().methods, connections=ConnectionLimits(max_connections_per_address=100))
 
 
 def test_all_input_of_a_throttled_peer_is_processed() -> None:
@@ -125,7 +125,7 @@ def test_all_input_of_a_throttled_peer_is_processed() -> None:
         suspect = await site.connect()
         suspect.transport.receive(rapid(600))
         suspect.transport.receive(h2.ping(b"the last"))
-        assert suspect.transport.protocol.suspect
+        assert suspect.transport.protocol.is_throttled
         while not bytes(suspect.transport.sent).endswith(b"the last"):
             await asyncio.sleep(0)
         assert begun([suspect.transport]) == 600

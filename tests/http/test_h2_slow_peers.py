@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.http.connections import ConnectionLimits, Connections
+from dqlite_py.http.connections import ConnectionLimits, ConnectionRegistry
 from dqlite_py.http.grpc.service import (
-    Budget,
-    Call,
+    CallContext,
     GrpcLimits,
+    GrpcMethod,
     GrpcService,
-    Kind,
-    Method,
-    Send,
+    MethodKind,
+    RequestMemoryBudget,
+    SendResponse,
 )
-from dqlite_py.http.h2_protocol import CONTROL_BYTES, H2Protocol, H2Setting, H2Times
+from dqlite_py.http.h2_protocol import PAUSE_READING_BUFFER_BYTES, H2Config, H2Protocol, H2Timeouts
 from dqlite_py.http.owner import TaskOwner
 from dqlite_py.http.web import WebRequest, WebResponse
 from tests.http.conversation import Conversation
@@ -27,7 +27,7 @@ from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
 
 TLS_HIGH_BYTES = 512 * 1024  # asyncio's default write buffer limit with TLS
-TIMES = H2Times()
+TIMES = H2Timeouts()
 WIDE = h2.settings((h2.INITIAL_WINDOW_SIZE, h2.LARGEST_WINDOW)) + h2.window_update(0, 2**30)
 LISTEN = "/test.Test/Listen"
 
@@ -38,17 +38,17 @@ class Site:
     def __init__(self) -> None:
         self.ended: list[str] = []
         self.listeners = 0
-        self.connections = Connections(ConnectionLimits(), self.ended.append)
+        self.connections = ConnectionRegistry(ConnectionLimits(), self.ended.append)
         owner = TaskOwner(self._failed)
-        listen = Method(LISTEN, Kind.BIDI, bytes, self._listen)
+        listen = GrpcMethod(LISTEN, MethodKind.BIDI, bytes, self._listen)
         service = GrpcService(
             {LISTEN.encode(): listen},
             NotedCalls(),
             GrpcLimits(),
-            Budget(1 << 20),
+            RequestMemoryBudget(1 << 20),
         )
         self.protocol = H2Protocol(
-            H2Setting(service, self._answer, self._failed),
+            H2Config(service, self._answer, self._failed),
             self.connections,
             owner,
             secure=False,
@@ -67,7 +67,7 @@ class Site:
         """Advance the clock, running the timeout checks once a second."""
         for _ in range(int(seconds)):
             self.now_s += 1.0
-            self.protocol.tick(self.now_s)
+            self.protocol.check_timeouts(self.now_s)
 
     @staticmethod
     async def _answer(request: WebRequest, response: WebResponse) -> None:
@@ -75,7 +75,9 @@ class Site:
         await response.start(200, [])
         await response.write(bytes(int(request.path[1:])))
 
-    async def _listen(self, requests: AsyncIterator[bytes], _send: Send, _call: Call) -> None:
+    async def _listen(
+        self, requests: AsyncIterator[bytes], _send: SendResponse, _call: CallContext
+    ) -> None:
         self.listeners += 1
         try:
             async for _ in requests:
@@ -104,7 +106,10 @@ def pongs(transport: FakeTransport) -> int:
     return sum((one.kind, one.flags) == (h2.PING, h2.ACK) for one in frames)
 
 
-@pytest.mark.parametrize("size_bytes", [CONTROL_BYTES - 1, CONTROL_BYTES + 1000, 400_000, 900_000])
+@pytest.mark.parametrize(
+    "size_bytes",
+    [PAUSE_READING_BUFFER_BYTES - 1, PAUSE_READING_BUFFER_BYTES + 1000, 400_000, 900_000],
+)
 def test_reading_resumes_with_tls_after_a_peer_reads_late(size_bytes: int) -> None:
     async def scene() -> None:
         site = Site()
@@ -131,10 +136,10 @@ def test_a_peer_that_reads_slowly_is_kept_and_one_that_stops_is_not() -> None:
         transport.receive(ask(1, 300_000))
         await settle()
         for _ in range(5):
-            site.later(TIMES.stalled_s - 1)
+            site.later(TIMES.write_stall_timeout_s - 1)
             transport.take(1)
         assert not transport.closing
-        site.later(TIMES.stalled_s + 2)
+        site.later(TIMES.write_stall_timeout_s + 2)
         assert transport.aborted, "it still counts as a reader"
         assert site.ended == ["slow_reader"]
         await settle()
@@ -155,7 +160,7 @@ def test_handlers_are_cancelled_when_a_client_half_closes_without_reading() -> N
         await settle()
         assert site.listeners == 0
         assert not transport.lost
-        site.later(TIMES.stalled_s + 2)
+        site.later(TIMES.write_stall_timeout_s + 2)
         assert transport.aborted
         await settle()
         assert len(site.connections) == 0
@@ -175,7 +180,7 @@ def test_a_peer_that_sends_without_a_pause_is_kept_and_one_that_stops_in_a_frame
             site.later(1)
         assert site.ended == []
         transport.receive(unknown[:-1])
-        site.later(TIMES.frame_s + 2)
+        site.later(TIMES.frame_timeout_s + 2)
         assert site.ended == ["slow_writer"]
         await settle()
 
@@ -202,6 +207,6 @@ def test_streams_that_are_reset_leave_nothing_waiting_for_a_window() -> None:
         it.answer(number)
         it.say(h2.rst_stream(number))
     sender = it.connection.sender
-    assert not sender.held_bytes
-    sender.window += 1000
-    assert not sender.can_pump, "a stream that is gone has a turn"
+    assert not sender.queued_bytes
+    sender.connection_window += 1000
+    assert not sender.can_send_queued_data, "a stream that is gone has a turn"

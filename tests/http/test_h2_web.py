@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from dqlite_py.http.h2.frames import ErrorCode
-from dqlite_py.http.h2_protocol import H2Times
-from dqlite_py.http.h2_web import REST_S
-from dqlite_py.http.web import TOO_MUCH
+from dqlite_py.http.h2_protocol import H2Timeouts
+from dqlite_py.http.h2_web import DISCARD_BODY_TIMEOUT_S
+from dqlite_py.http.web import BUDGET_EXHAUSTED_MESSAGE
 from tests.http.grpc_site import ROOMY, Answer, Peer, Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
@@ -307,7 +307,7 @@ def test_incomplete_bodies_are_bounded_over_all_connections(speaks_h2: bool) -> 
             assert bytes(transport.sent).startswith(b"HTTP/1.1 204")
         hog.hear()
         assert hog.answers[1].head[":status"] == "503"
-        assert hog.answers[1].body == TOO_MUCH.encode() + b"\n"
+        assert hog.answers[1].body == BUDGET_EXHAUSTED_MESSAGE.encode() + b"\n"
         assert (await ask(hog, fields("POST"), bytes(10_001))).head[":status"] == "503"
 
     assert serving(scene, web=greedy).failures == []
@@ -328,7 +328,7 @@ def test_a_body_that_never_ends_times_out(said: bytes) -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), said, end=False)
-        await asyncio.sleep(H2Times().body_s - 1)
+        await asyncio.sleep(H2Timeouts().body_timeout_s - 1)
         peer.hear()
         assert not answer.fields
         await asyncio.sleep(2)
@@ -344,11 +344,11 @@ def test_a_body_that_never_ends_times_out(said: bytes) -> None:
 def test_a_body_that_comes_steadily_may_take_longer() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
-        times = H2Times()
+        times = H2Timeouts()
         answer = await ask(peer, fields("POST"), b"x", end=False)
         for _ in range(10):
-            await asyncio.sleep(times.body_s / 2)
-            piece = bytes(int(times.body_s / 2 * times.body_bytes_per_s))
+            await asyncio.sleep(times.body_timeout_s / 2)
+            piece = bytes(int(times.body_timeout_s / 2 * times.min_body_bytes_per_s))
             await peer.send(h2.data(peer.number(answer), piece))
         await peer.send(h2.data(peer.number(answer), b"", end_stream=True))
         assert answer.head[":status"] == "200"
@@ -399,7 +399,7 @@ def test_a_client_that_does_not_finish_its_body_is_reset_soon() -> None:
     async def scene(site: Site) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), end=False)
-        await asyncio.sleep(REST_S * 1.1)
+        await asyncio.sleep(DISCARD_BODY_TIMEOUT_S * 1.1)
         peer.hear()
         assert (answer.ended, answer.reset) == (True, h2.NO_ERROR)
 

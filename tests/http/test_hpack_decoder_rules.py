@@ -234,7 +234,7 @@ def test_9113_6_5_2_a_list_is_counted_as_lengths_and_32_a_field(form: str) -> No
     assert len(HeaderDecoder(max_list_bytes=3 * size).decode(block * 3)) == 3
     with pytest.raises(HeaderListTooLarge) as caught:
         HeaderDecoder(max_list_bytes=3 * size - 1).decode(block * 3)
-    assert (caught.value.size_bytes, caught.value.most_bytes) == (3 * size, 3 * size - 1)
+    assert (caught.value.size_bytes, caught.value.max_bytes) == (3 * size, 3 * size - 1)
 
 
 def test_a_list_that_is_too_large_changes_the_table_all_the_same() -> None:

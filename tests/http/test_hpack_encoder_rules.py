@@ -56,11 +56,11 @@ def test_5_1_strings_of_any_length_are_sent(length: int) -> None:
 def test_4_2_a_lowered_table_limit_causes_one_size_update(size_bytes: int) -> None:
     encoder = HeaderEncoder()
     plain = encoder.encode(ANSWER)
-    encoder.peer_table_size(size_bytes)
+    encoder.set_peer_table_size(size_bytes)
     assert encoder.encode(TRAILERS) == FORGET_TABLE + HeaderEncoder().encode(TRAILERS)
     assert encoder.encode(ANSWER) == plain
-    encoder.peer_table_size(0)
-    encoder.peer_table_size(65_536)
+    encoder.set_peer_table_size(0)
+    encoder.set_peer_table_size(65_536)
     assert encoder.encode(ANSWER) == plain
 
 
@@ -68,20 +68,20 @@ def test_4_2_a_lowered_table_limit_causes_one_size_update(size_bytes: int) -> No
 def test_4_2_a_limit_of_the_default_size_or_more_needs_no_size_update(size_bytes: int) -> None:
     encoder = HeaderEncoder()
     plain = encoder.encode(ANSWER)
-    encoder.peer_table_size(size_bytes)
+    encoder.set_peer_table_size(size_bytes)
     assert encoder.encode(ANSWER) == plain
 
 
 def test_4_2_a_size_that_was_lowered_and_raised_again_is_signalled() -> None:
     encoder = HeaderEncoder()
-    encoder.peer_table_size(100)
-    encoder.peer_table_size(4096)
+    encoder.set_peer_table_size(100)
+    encoder.set_peer_table_size(4096)
     assert encoder.encode(ANSWER) == FORGET_TABLE + HeaderEncoder().encode(ANSWER)
 
 
 def test_4_2_another_connections_blocks_are_not_touched() -> None:
     lowered, other = HeaderEncoder(), HeaderEncoder()
-    lowered.peer_table_size(0)
+    lowered.set_peer_table_size(0)
     plain = other.encode(ANSWER)
     assert lowered.encode(ANSWER) == FORGET_TABLE + plain
     assert other.encode(ANSWER) == plain
@@ -91,7 +91,7 @@ def test_a_strict_peer_that_lowered_its_table_accepts_our_blocks() -> None:
     decoder = hpack.Decoder()
     decoder.max_allowed_table_size = 50
     encoder = HeaderEncoder()
-    encoder.peer_table_size(50)
+    encoder.set_peer_table_size(50)
     for _ in range(2):
         assert decoder.decode(encoder.encode(ANSWER), raw=True) == list(ANSWER)
 

@@ -109,10 +109,10 @@ def test_integers_are_encoded_as_in_the_examples(
     value: int, prefix_bits: int, encoded: str
 ) -> None:
     octets = bytes.fromhex(encoded)
-    assert hpack._encoded_integer(value, prefix_bits, 0) == octets
+    assert hpack._encode_integer(value, prefix_bits, 0) == octets
     prefix_max = (1 << prefix_bits) - 1
     if octets[0] == prefix_max:
-        assert hpack._integer(octets, 1, prefix_max) == (value, len(octets))
+        assert hpack._decode_integer(octets, 1, prefix_max) == (value, len(octets))
 
 
 @pytest.mark.parametrize(

@@ -82,8 +82,8 @@ def test_the_caches_do_not_change_the_decoders_results(seed: int) -> None:
     pool += [literal(b"n", b"v" * at, PLAIN, compressed=True) for at in range(5, 30)]
     changes = [literal(b"t", b"%d" % at) for at in range(3)] + [resize(40), resize(4096)]
     for block in [changes[0] * 9, *draw.choices(pool * 3 + changes, k=2000)]:
-        forgetful.known.clear()
-        forgetful._strings.clear()
+        forgetful.block_cache.clear()
+        forgetful._string_cache.clear()
         outcomes = []
         for each in (decoder, forgetful):
             try:

@@ -8,12 +8,19 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.http.budget import Budget
-from dqlite_py.http.connections import ConnectionLimits, Connections
-from dqlite_py.http.grpc.service import Call, Code, GrpcLimits, GrpcService, Kind, Method
-from dqlite_py.http.h2_protocol import H2Protocol, H2Setting
+from dqlite_py.http.budget import RequestMemoryBudget
+from dqlite_py.http.connections import ConnectionLimits, ConnectionRegistry
+from dqlite_py.http.grpc.service import (
+    CallContext,
+    Code,
+    GrpcLimits,
+    GrpcMethod,
+    GrpcService,
+    MethodKind,
+)
+from dqlite_py.http.h2_protocol import H2Config, H2Protocol
 from dqlite_py.http.owner import TaskOwner
-from dqlite_py.http.web import BodyUnusable, WebRequest, WebResponse
+from dqlite_py.http.web import BodyReadError, WebRequest, WebResponse
 from tests.http.noted_calls import NotedCalls
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
@@ -30,16 +37,16 @@ class Site:
     def __init__(self) -> None:
         self._calls = NotedCalls()
         self.read: list[int] = []
-        self.budget = Budget(SIZE_BYTES)
-        method = Method(PATH, Kind.UNARY, bytes, self._ask)
+        self.budget = RequestMemoryBudget(SIZE_BYTES)
+        method = GrpcMethod(PATH, MethodKind.UNARY, bytes, self._ask)
         service = GrpcService(
             {PATH.encode(): method},
             self._calls,
             GrpcLimits(),
             self.budget,
         )
-        self._setting = H2Setting(service, self._page, self._failed)
-        self._connections = Connections(ConnectionLimits(), lambda why: None)
+        self._setting = H2Config(service, self._page, self._failed)
+        self._connections = ConnectionRegistry(ConnectionLimits(), lambda why: None)
         self._owner = TaskOwner(self._failed)
 
     def connect(self) -> FakeTransport:
@@ -58,7 +65,7 @@ class Site:
         return [code for _, code in self._calls.finished]
 
     @staticmethod
-    async def _ask(_request: bytes, _call: Call) -> bytes:
+    async def _ask(_request: bytes, _call: CallContext) -> bytes:
         return b""
 
     async def _page(self, request: WebRequest, response: WebResponse) -> None:
@@ -99,7 +106,7 @@ def test_the_oldest_incomplete_request_is_evicted(first: h2.Fields, second: h2.F
         frames, _ = h2.parse(bytes(idle.sent))
         ended = [one for one in frames if one.stream_id == 1 and one.flags & h2.END_STREAM]
         assert ended, "who gave way was not told"
-        assert site.budget.left_bytes == SIZE_BYTES
+        assert site.budget.available_bytes == SIZE_BYTES
 
     asyncio.run(scene())
 
@@ -110,10 +117,10 @@ def test_a_request_larger_than_the_budget_evicts_itself() -> None:
         yield b"x"
 
     async def scene() -> None:
-        budget = Budget(SIZE_BYTES)
+        budget = RequestMemoryBudget(SIZE_BYTES)
         request = WebRequest("POST", "/", "", {}, chunks(), budget=budget)
-        with pytest.raises(BodyUnusable):
+        with pytest.raises(BodyReadError):
             await request.read(2 * SIZE_BYTES)
-        assert budget.left_bytes == SIZE_BYTES
+        assert budget.available_bytes == SIZE_BYTES
 
     asyncio.run(scene())

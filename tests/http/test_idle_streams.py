@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from dqlite_py.http.grpc.call import STREAMS_STARTED_AT_ONCE
-from dqlite_py.http.grpc.service import Call, Kind, Method, Send
+from dqlite_py.http.grpc.call import MAX_EAGERLY_STARTED_STREAMS
+from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, SendResponse
 from tests.http.grpc_site import Answer, Peer, Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
@@ -22,9 +22,13 @@ class Listener:
 
     def __init__(self, *, client_first: bool) -> None:
         self.started = 0
-        self.method = Method(PATH, Kind.BIDI, bytes, self._listen, client_first=client_first)
+        self.method = GrpcMethod(
+            PATH, MethodKind.BIDI, bytes, self._listen, waits_for_first_request=client_first
+        )
 
-    async def _listen(self, requests: AsyncIterator[bytes], send: Send, _call: Call) -> None:
+    async def _listen(
+        self, requests: AsyncIterator[bytes], send: SendResponse, _call: CallContext
+    ) -> None:
         self.started += 1
         async for request in requests:
             await send(request)
@@ -32,7 +36,7 @@ class Listener:
 
 async def crowd(peer: Peer, listener: Listener, started: int) -> None:
     """Open enough streams that the handler of the next one starts lazily."""
-    for _ in range(STREAMS_STARTED_AT_ONCE):
+    for _ in range(MAX_EAGERLY_STARTED_STREAMS):
         await peer.call(PATH, end=False)
     for _ in range(started):
         await settle()
@@ -51,13 +55,13 @@ def test_a_lazy_stream_starts_with_its_first_message(client_first: bool) -> None
 
     async def scene(site: Site) -> None:
         peer = await site.connect()
-        await crowd(peer, listener, STREAMS_STARTED_AT_ONCE)
+        await crowd(peer, listener, MAX_EAGERLY_STARTED_STREAMS)
         answer = await idle(peer)
-        assert listener.started == STREAMS_STARTED_AT_ONCE + (not client_first)
+        assert listener.started == MAX_EAGERLY_STARTED_STREAMS + (not client_first)
         await peer.send(h2.data(peer.number(answer), h2.message(b"hello")))
         await settle()
         peer.hear()
-        assert listener.started == STREAMS_STARTED_AT_ONCE + 1
+        assert listener.started == MAX_EAGERLY_STARTED_STREAMS + 1
         assert answer.messages == [(0, b"hello")]
 
     serving(scene, listener.method)
@@ -68,7 +72,7 @@ def test_a_lazy_stream_that_ends_without_a_message_succeeds() -> None:
 
     async def scene(site: Site) -> None:
         peer = await site.connect()
-        await crowd(peer, listener, STREAMS_STARTED_AT_ONCE)
+        await crowd(peer, listener, MAX_EAGERLY_STARTED_STREAMS)
         answer = await idle(peer)
         await peer.send(h2.data(peer.number(answer), end_stream=True))
         await settle()
@@ -83,7 +87,7 @@ def test_shutdown_does_not_wait_for_unused_streams() -> None:
 
     async def scene(site: Site) -> None:
         peer = await site.connect()
-        await crowd(peer, listener, STREAMS_STARTED_AT_ONCE)
+        await crowd(peer, listener, MAX_EAGERLY_STARTED_STREAMS)
         answer = await idle(peer)
         for number, other in list(peer.answers.items()):
             if other is not answer and number:

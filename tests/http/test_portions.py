@@ -8,37 +8,37 @@ import weakref
 from collections.abc import AsyncIterator
 from functools import partial
 
-from dqlite_py.http.grpc.service import Call, Kind, Method, Send
-from dqlite_py.http.turns import MOST_TOGETHER, Portions
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, SendResponse
+from dqlite_py.http.turns import MAX_HANDLERS_PER_ITERATION, HandlerPacer
+from dqlite_py.loop.askers import CURRENT_CLIENT
 from tests.http.grpc_site import Peer, Site, serving
 from tests.kit import raw_h2 as h2
 
-CROWD = 20 * MOST_TOGETHER
+CROWD = 20 * MAX_HANDLERS_PER_ITERATION
 
 
 def test_many_handlers_are_paced_and_other_clients_run_in_between() -> None:
     done: list[tuple[str, int]] = []
 
     def work(name: str, number: int) -> None:
-        assert number < MOST_TOGETHER or ASKER.get() == name
+        assert number < MAX_HANDLERS_PER_ITERATION or CURRENT_CLIENT.get() == name
         done.append((name, number))
 
     async def main() -> None:
-        portions = Portions()
+        portions = HandlerPacer()
         for number in range(CROWD):
-            portions.do("crowd", partial(work, "crowd", number))
-        assert len(done) == MOST_TOGETHER
-        portions.do("other", partial(work, "other", MOST_TOGETHER))
+            portions.submit("crowd", partial(work, "crowd", number))
+        assert len(done) == MAX_HANDLERS_PER_ITERATION
+        portions.submit("other", partial(work, "other", MAX_HANDLERS_PER_ITERATION))
         await asyncio.sleep(0)
-        assert len(done) == 2 * MOST_TOGETHER
-        assert ("other", MOST_TOGETHER) in done
+        assert len(done) == 2 * MAX_HANDLERS_PER_ITERATION
+        assert ("other", MAX_HANDLERS_PER_ITERATION) in done
         while len(done) <= CROWD:
             before = len(done)
             await asyncio.sleep(0)
-            assert before < len(done) <= before + MOST_TOGETHER
+            assert before < len(done) <= before + MAX_HANDLERS_PER_ITERATION
         await asyncio.sleep(0)
-        portions.do("late", partial(work, "late", 0))
+        portions.submit("late", partial(work, "late", 0))
         assert done[-1] == ("late", 0), "nobody waited, and yet it was not served at once"
 
     asyncio.run(main())
@@ -52,12 +52,14 @@ class Listeners:
         self.begun = 0
         self.open = 0
         self.held: weakref.WeakSet[Listeners.Held] = weakref.WeakSet()
-        self.method = Method("/t.T/Listen", Kind.BIDI, bytes, self._listen)
+        self.method = GrpcMethod("/t.T/Listen", MethodKind.BIDI, bytes, self._listen)
 
     class Held:
         """The object that a handler holds."""
 
-    async def _listen(self, requests: AsyncIterator[bytes], _send: Send, _call: Call) -> None:
+    async def _listen(
+        self, requests: AsyncIterator[bytes], _send: SendResponse, _call: CallContext
+    ) -> None:
         held = self.Held()
         self.held.add(held)
         self.begun += 1

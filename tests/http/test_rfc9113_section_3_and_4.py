@@ -76,8 +76,8 @@ def test_4_1_unused_flags_are_not_sent() -> None:
     talk.say(h2.headers(1, end_stream=True), h2.ping())
     talk.connection.receive(h2.headers(3, end_stream=True), talk.now_s)
     encode = talk.connection.encoder.encode
-    talk.connection.respond(talk.stream(3), encode([(b":status", b"200")]), b"x", encode([]))
-    raw = talk.connection.take()
+    talk.connection.send_response(talk.stream(3), encode([(b":status", b"200")]), b"x", encode([]))
+    raw = talk.connection.data_to_send()
     frames, _ = h2.parse(raw)
     for one in [*talk.first, *frames]:
         assert not one.flags & ~defined.get(one.kind, 0), one
@@ -157,7 +157,7 @@ def test_4_3_a_block_may_be_cut_anywhere() -> None:
         )
         (stream,) = talk.seen.requests
         assert stream.head.path == b"/etcdserverpb.KV/Range"
-        assert stream.ended_there
+        assert stream.remote_ended
 
 
 @pytest.mark.parametrize(

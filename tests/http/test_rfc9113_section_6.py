@@ -35,7 +35,7 @@ def test_6_1_padding_counts_for_the_window() -> None:
     size = talk.limits.stream_window_bytes
     before = stream.receive_window
     talk.say(h2.frame(h2.DATA, h2.PADDED, 1, h2.padded(b"body", 250)))
-    padding_owed = stream.owed_bytes
+    padding_owed = stream.unacknowledged_bytes
     assert before - stream.receive_window == 255
     assert padding_owed == 251, "padding is given back at once, for nobody consumes it"
     heard = []
@@ -242,7 +242,7 @@ def test_6_7_a_ping_is_acknowledged_with_its_payload(payload: bytes) -> None:
 def test_6_7_a_ping_ack_is_not_acknowledged() -> None:
     """PING with ACK gets no response, and the event handler is notified."""
     talk = Conversation()
-    talk.connection.ping(b"question")
+    talk.connection.send_ping(b"question")
     assert talk.hear() == [h2.Frame(h2.PING, 0, 0, b"question")]
     assert talk.say(h2.ping(b"question", ack=True)) == []
     assert talk.seen.pongs == [b"question"]
@@ -276,9 +276,9 @@ def test_6_8_a_client_that_goes_away_is_served_to_the_end() -> None:
 def test_6_8_the_last_stream_in_goaway_does_not_grow() -> None:
     """GOAWAY frames that follow each other never name a higher stream."""
     talk = Conversation()
-    talk.connection.announce_leaving()
+    talk.connection.announce_shutdown()
     talk.say(h2.headers(1, end_stream=True))
-    talk.connection.leave()
+    talk.connection.refuse_new_streams()
     heard = talk.hear()
     heard += talk.say(h2.headers(5, end_stream=True), h2.headers(7, end_stream=True))
     heard += talk.say(h2.data(0, b"an error"))
@@ -291,7 +291,7 @@ def test_6_8_streams_after_our_goaway_are_not_served() -> None:
     """Requests above the stream that GOAWAY named are refused, and their blocks decoded."""
     talk = Conversation()
     talk.say(h2.headers(1, end_stream=True))
-    talk.connection.leave()
+    talk.connection.refuse_new_streams()
     (said,) = talk.hear()
     assert (said.kind, said.last_stream_id, said.code) == (h2.GOAWAY, 1, h2.NO_ERROR)
     heard = talk.say(h2.headers(3, h2.block(h2.REQUEST) + b"\x40\x01a\x01b", end_stream=True))

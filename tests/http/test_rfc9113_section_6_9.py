@@ -54,9 +54,9 @@ def test_6_9_only_data_is_subject_to_flow_control() -> None:
     """All frames except DATA are sent even while the windows are closed."""
     talk = requested(1, 3, window=0)
     encode = talk.connection.encoder.encode
-    talk.connection.headers(talk.stream(1), encode([(b":status", b"200")]), end=False)
+    talk.connection.send_headers(talk.stream(1), encode([(b":status", b"200")]), end=False)
     talk.connection.reset_stream(talk.stream(3), h2.CANCEL)
-    talk.connection.ping(bytes(8))
+    talk.connection.send_ping(bytes(8))
     kinds = [one.kind for one in talk.hear()]
     assert kinds == [h2.HEADERS, h2.RST_STREAM, h2.PING]
 
@@ -92,8 +92,8 @@ def test_6_9_1_an_empty_end_of_stream_needs_no_window() -> None:
     """An empty DATA frame with END_STREAM is sent although no window is left."""
     talk = requested(1, window=0)
     encode = talk.connection.encoder.encode
-    talk.connection.headers(talk.stream(1), encode([(b":status", b"200")]), end=False)
-    talk.connection.data(talk.stream(1), b"", end=True)
+    talk.connection.send_headers(talk.stream(1), encode([(b":status", b"200")]), end=False)
+    talk.connection.send_data(talk.stream(1), b"", end=True)
     assert talk.hear()[-1].flags & h2.END_STREAM
 
 
@@ -129,7 +129,7 @@ def test_6_9_1_consumed_data_replenishes_the_window() -> None:
         piece = min(window, h2.DEFAULT_FRAME)
         assert piece, "the window is shut for ever"
         heard = talk.say(h2.data(1, bytes(piece)))
-        talk.connection.consumed(talk.stream(1), piece)
+        talk.connection.acknowledge_data(talk.stream(1), piece)
         heard += talk.hear()
         sent, window = sent + piece, window - piece
         window += sum(h2.number(one.payload) for one in heard if one.stream_id == 1)

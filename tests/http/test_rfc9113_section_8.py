@@ -257,7 +257,7 @@ def test_8_5_connect_has_neither_scheme_nor_path(changes: dict[str, bytes | None
 def test_8_7_a_refused_stream_was_not_processed() -> None:
     """REFUSED_STREAM and a lower last stream in GOAWAY promise that nothing was done."""
     talk = Conversation()
-    talk.connection.leave()
+    talk.connection.refuse_new_streams()
     talk.hear()
     heard = talk.say(h2.headers(1, end_stream=True))
     assert [(one.stream_id, one.code) for one in heard] == [(1, h2.REFUSED_STREAM)]

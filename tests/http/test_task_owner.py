@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from dqlite_py.http.owner import TaskOwner
-from dqlite_py.loop.answers import Answer
+from dqlite_py.loop.answers import Promise
 
 
 def test_a_producer_can_flush_callbacks_except_during_a_delivery() -> None:
@@ -14,23 +14,23 @@ def test_a_producer_can_flush_callbacks_except_during_a_delivery() -> None:
 
     async def main() -> None:
         owner = TaskOwner(lambda error: told.append(repr(error)))
-        first: Answer[str] = Answer()
-        second: Answer[str] = Answer()
+        first: Promise[str] = Promise()
+        second: Promise[str] = Promise()
 
-        def give(answer: Answer[str], value: str) -> None:
+        def give(answer: Promise[str], value: str) -> None:
             answer.set_result(value)
-            assert answer.deliver is not None
-            answer.deliver()
+            assert answer.flush_callbacks is not None
+            answer.flush_callbacks()
 
-        def first_told(answer: Answer[Any]) -> None:
+        def first_told(answer: Promise[Any]) -> None:
             give(second, "second")
             told.append(answer.result())
 
-        owner.wait_for(first, first_told)
-        owner.wait_for(second, lambda answer: told.append(answer.result()))
+        owner.watch_promise(first, first_told)
+        owner.watch_promise(second, lambda answer: told.append(answer.result()))
         give(first, "first")
         assert told == ["first"]
-        await owner.ended()
+        await owner.wait_until_idle()
 
     asyncio.run(main())
     assert told == ["first", "second"]
@@ -46,14 +46,14 @@ def test_a_failing_connection_does_not_block_the_responses_of_others() -> None:
     async def main() -> None:
         owner = TaskOwner(failures.append)
 
-        def told(_answer: Answer[Any]) -> None:
-            owner.soon(break_down)
-            owner.soon(lambda: flushed.append("the other"))
+        def told(_answer: Promise[Any]) -> None:
+            owner.call_after_delivery(break_down)
+            owner.call_after_delivery(lambda: flushed.append("the other"))
 
-        answer: Answer[int] = Answer()
-        owner.wait_for(answer, told)
+        answer: Promise[int] = Promise()
+        owner.watch_promise(answer, told)
         answer.set_result(1)
-        await owner.ended()
+        await owner.wait_until_idle()
 
     asyncio.run(main())
     assert flushed == ["the other"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextvars import copy_context
 
-from dqlite_py.http.budget import Budget
-from dqlite_py.http.connections import ConnectionLimits, Connections, Ending
+from dqlite_py.http.budget import RequestMemoryBudget
+from dqlite_py.http.connections import CloseReason, ConnectionLimits, ConnectionRegistry
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.loop.askers import ASKER, UNIDENTIFIED, Client
+from dqlite_py.loop.askers import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 from tests.http.test_h2_fair_turns import Site, acks
 from tests.kit import raw_h2 as h2
 from tests.kit.loop import run_virtual
@@ -20,19 +20,21 @@ class Busy:
     asked = True
     idle_since_s: float | None = None
 
-    def __init__(self, connections: Connections, tenant: str = "", address: str = "here") -> None:
-        self.client = Client()
+    def __init__(
+        self, connections: ConnectionRegistry, tenant: str = "", address: str = "here"
+    ) -> None:
+        self.client = ClientState()
         self.ending = connections.admit(self, address)
         if tenant and self.ending is None:
             self.client.set_tenant(tenant)
-            connections.assign(self, self.client, tenant)
+            connections.assign_tenant(self, self.client, tenant)
 
-    def abort(self, ending: Ending) -> None:
+    def abort(self, ending: CloseReason) -> None:
         self.ending = ending
 
 
 def test_a_flood_from_the_same_address_displaces_only_its_own_tenant() -> None:
-    connections = Connections(ConnectionLimits(connections_of_address=10), print)
+    connections = ConnectionRegistry(ConnectionLimits(max_connections_per_address=10), print)
     others = [Busy(connections), Busy(connections, "bob")]
     flood = [Busy(connections, "ann") for _ in range(50)]
     others += [Busy(connections), Busy(connections, "cy")]
@@ -41,57 +43,57 @@ def test_a_flood_from_the_same_address_displaces_only_its_own_tenant() -> None:
 
 
 def test_tenants_are_evicted_when_the_server_is_full() -> None:
-    connections = Connections(ConnectionLimits(connections=10), print)
+    connections = ConnectionRegistry(ConnectionLimits(max_connections=10), print)
     flood = [Busy(connections, "ann", f"host{number}") for number in range(10)]
     flood[3].idle_since_s = 1.0
     assert Busy(connections).ending is None
-    assert [one for one in flood if one.ending is Ending.TENANT_EVICTED] == [flood[3]]
+    assert [one for one in flood if one.ending is CloseReason.TENANT_EVICTED] == [flood[3]]
 
 
 def test_a_connection_counts_for_its_user_once_that_is_known() -> None:
-    connections = Connections(ConnectionLimits(connections_of_address=4), print)
-    bob = Busy(connections, UNIDENTIFIED)
-    connections.assign(bob, bob.client, "bob")
-    flood = [Busy(connections, UNIDENTIFIED) for _ in range(20)]
+    connections = ConnectionRegistry(ConnectionLimits(max_connections_per_address=4), print)
+    bob = Busy(connections, UNIDENTIFIED_TENANT)
+    connections.assign_tenant(bob, bob.client, "bob")
+    flood = [Busy(connections, UNIDENTIFIED_TENANT) for _ in range(20)]
     assert bob.ending is None
     assert [one for one in flood if one.ending is None] == flood[-3:]
 
 
 def test_unread_results_of_a_tenant_affect_no_other_client() -> None:
-    limits = ConnectionLimits(untaken_bytes=1000, tenants_unsent_bytes=1000)
-    connections = Connections(limits, print)
+    limits = ConnectionLimits(max_unary_backlog_bytes=1000, max_tenant_unsent_bytes=1000)
+    connections = ConnectionRegistry(limits, print)
     etcd, bob = Busy(connections), Busy(connections, "bob")
     flood = [Busy(connections, "ann") for _ in range(100)]
-    connections.holds(bob, 200, bob.client, 0)
+    connections.set_unsent_bytes(bob, 200, bob.client, 0)
     for one in flood:
-        connections.holds(one, 100, one.client, 100)
-    connections.holds(etcd, 900, etcd.client, 900)
-    assert (etcd.ending, bob.ending, etcd.client.behind) == (None, None, False)
+        connections.set_unsent_bytes(one, 100, one.client, 100)
+    connections.set_unsent_bytes(etcd, 900, etcd.client, 900)
+    assert (etcd.ending, bob.ending, etcd.client.reads_paused) == (None, None, False)
     assert sum(one.ending is None for one in flood) == 9
 
 
 def test_one_result_may_be_larger_than_the_limit_of_all_tenants() -> None:
-    connections = Connections(ConnectionLimits(tenants_unsent_bytes=1000), print)
+    connections = ConnectionRegistry(ConnectionLimits(max_tenant_unsent_bytes=1000), print)
     ann = Busy(connections, "ann")
-    connections.holds(ann, 5000, ann.client, 0)
+    connections.set_unsent_bytes(ann, 5000, ann.client, 0)
     assert ann.ending is None
 
 
 class Upload:
-    def __init__(self, budget: Budget, tenant: str | None) -> None:
+    def __init__(self, budget: RequestMemoryBudget, tenant: str | None) -> None:
         self._budget, self.gave_way = budget, False
-        client, context = Client(), copy_context()
+        client, context = ClientState(), copy_context()
         client.tenant = tenant
-        context.run(ASKER.set, client)
-        assert context.run(budget.take, 10, self)
+        context.run(CURRENT_CLIENT.set, client)
+        assert context.run(budget.reserve, 10, self)
 
     def give_way(self) -> None:
         self.gave_way = True
-        self._budget.take(-10, self)
+        self._budget.reserve(-10, self)
 
 
 def test_incomplete_requests_of_tenants_are_evicted_first() -> None:
-    budget = Budget(50)
+    budget = RequestMemoryBudget(50)
     put = Upload(budget, None)
     flood = [Upload(budget, "ann") for _ in range(20)]
     assert not put.gave_way
@@ -103,8 +105,8 @@ def test_requests_of_tenants_wait_when_their_share_of_the_iteration_is_spent() -
         site = Site()
         sql, etcd = site.connect(), site.connect()
         assert isinstance(sql.protocol, H2Protocol)
-        sql.protocol.asker.set_tenant("ann")
-        site.connections.tenant_turns.charge(1.0)
+        sql.protocol.client.set_tenant("ann")
+        site.connections.tenant_share.charge(1.0)
         for transport in (sql, etcd):
             transport.receive(h2.ping())
         assert (acks(sql), acks(etcd)) == (0, 1)

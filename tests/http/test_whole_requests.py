@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.http.whole_requests import WholeExchange, parsed
+from dqlite_py.http.whole_requests import FastPathExchange, parse_simple_request
 from tests.http.h1_site import Site, serving
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -15,7 +15,7 @@ POST = b"POST /a HTTP/1.1\r\nhost:x\r\ncontent-length: 3\r\n\r\nabc"
 
 
 def read(data: bytes) -> tuple[WebRequest, int] | None:
-    found = parsed(bytearray(data), 1000, False, None, "")
+    found = parse_simple_request(bytearray(data), 1000, False, None, "")
     return None if isinstance(found, int) else found
 
 
@@ -23,7 +23,7 @@ def test_a_simple_request_takes_the_fast_path() -> None:
     found = read(POST + GET)
     assert found is not None
     request, size_bytes = found
-    assert (request.method, request.path, request.whole) == ("POST", "/a", b"abc")
+    assert (request.method, request.path, request.inline_body) == ("POST", "/a", b"abc")
     assert request.headers == {"host": "x", "content-length": "3"}
     assert size_bytes == len(POST)
     found = read(GET.replace(b"\r\n\r\n", b"\r\nX:  a b \t \r\nConnection: Keep-Alive\r\n\r\n"))
@@ -104,7 +104,7 @@ def test_a_header_value_cannot_inject_another_header() -> None:
 
     found = read(GET)
     assert found is not None
-    exchange = WholeExchange(Nowhere(), found[0])
+    exchange = FastPathExchange(Nowhere(), found[0])
     with pytest.raises(ValueError, match="more than one line"):
         asyncio.run(exchange.start(200, [("location", "/a\r\nset-cookie: b")]))
     assert not exchange.status

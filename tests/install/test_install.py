@@ -16,7 +16,7 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.main import main
-from dqlite_py.cli.service_unit import start_command
+from dqlite_py.cli.service_unit import parse_exec_start
 from tests.docs.pages import DOCS, blocks
 from tests.install.roots import SYSTEMD_MACHINES, Root, build_tools, roots, wheel_of_checkout
 from tests.install.test_k3s_page import members, type_block
@@ -56,7 +56,7 @@ def unit(*words: str, **variables: str) -> str:
 
 
 def command(*words: str, **variables: str) -> list[str]:
-    return start_command(unit(*words, **variables), {})
+    return parse_exec_start(unit(*words, **variables), {})
 
 
 @pytest.mark.parametrize(

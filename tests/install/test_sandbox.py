@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from dqlite_py.cli.service_unit import parse_environment, start_command
+from dqlite_py.cli.service_unit import parse_environment, parse_exec_start
 from tests.install.roots import INSTALL, UNITS, Root
 from tests.kit.processes import eventually
 
@@ -249,4 +249,4 @@ def test_recovery_reads_a_unit_as_systemd_does(machine: Root, seed: int) -> None
     assert parsed == {
         name: value for name, value in seen.items() if name[0] == "V" or name == "ONE"
     }
-    assert start_command(unit, parsed) == (machine.path / "argv").read_text().split("\0")[:-1]
+    assert parse_exec_start(unit, parsed) == (machine.path / "argv").read_text().split("\0")[:-1]

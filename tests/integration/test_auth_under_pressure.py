@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.gateway import METHODS, READ_METHODS
+from dqlite_py.api.gateway import METHOD_BY_URL_PATH, READ_ONLY_METHODS
 from dqlite_py.cluster import rotation
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.redaction import WITHHELD
+from dqlite_py.sql.redaction import WITHHELD_MESSAGE
 from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS
 from tests.embedded.test_embedded import node as embedded_node
@@ -141,7 +141,7 @@ def test_errors_quote_stored_values_only_to_readers(site: Site, sql: str) -> Non
     assert all(STORED in text for text in error_texts(site, site.root, sql))
     for text in error_texts(site, site.writer, sql):
         assert STORED not in text
-        assert WITHHELD in text
+        assert WITHHELD_MESSAGE in text
 
 
 @pytest.mark.parametrize("sql", MISTAKES)
@@ -320,8 +320,8 @@ def test_a_foreign_page_cannot_write_through_the_gateway(
     open_server: ServerProcess, prefix: str, headers: dict[str, str]
 ) -> None:
     endpoint = open_server.address.client
-    for path, method in METHODS.items():
-        if method not in READ_METHODS:
+    for path, method in METHOD_BY_URL_PATH.items():
+        if method not in READ_ONLY_METHODS:
             response = ask(endpoint, path.replace("/v3/", prefix), put_request("no"), **headers)
             assert response.status == 403, path
     assert not exists(open_server, "no")
@@ -375,8 +375,8 @@ def test_a_join_a_reset_and_a_token_rotation_are_audited() -> None:
         first.start(command=[*first.command, "--force-new-cluster"])
         assert len(audit_lines(first, "cluster.reset")) == 1
         assert not audit_lines(first, "token.rotate")
-        token = Token.generate(os.urandom)
-        rotation.rotate(str(first.address.data_dir), token)
+        token = ClusterToken.generate(os.urandom)
+        rotation.rotate_token(str(first.address.data_dir), token)
         first.restart()
         assert len(audit_lines(first, "token.rotate")) == 1
         assert token.text.encode() not in first.log()

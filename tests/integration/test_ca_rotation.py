@@ -17,10 +17,10 @@ from typing import Any
 import pytest
 
 from dqlite_py.cluster import ca_status, enrollment, signing
-from dqlite_py.cluster.ca_rotation import STEPS
+from dqlite_py.cluster.ca_rotation import ROTATION_STEPS
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from jepsen.nodes.released import SECOND
 from tests.kit.etcdctl import FollowedCommand, etcdctl
 from tests.kit.pki import Authority
@@ -81,7 +81,7 @@ def test_a_rotation_under_load_revokes_the_old_ca_and_closes_its_connections(
         idle.sendall(H2_PREFACE)
         assert "on a server first" in witness.certificate("rotate-ca").err
         with Load(cluster) as load:
-            for step, following in zip(STEPS, (*STEPS[1:], ""), strict=True):
+            for step, following in zip(ROTATION_STEPS, (*ROTATION_STEPS[1:], ""), strict=True):
                 second.step(step)
                 if following:
                     refusal = second.certificate("rotate-ca", following)
@@ -117,11 +117,11 @@ def test_a_leaked_token_and_ca_key_do_not_yield_the_new_key(tmp_path: Path) -> N
         rotate(cluster)
         assert_rotated(cluster, old)
         assert "client.key" not in cluster[-1].files()
-        cas = CertificateDirectory(str(first.certs)).cas()
+        cas = CertificateDirectory(str(first.certs)).trusted_cas()
         urls = [url for machine in cluster for url in (machine.url, machine.peer_url)]
         with pytest.raises(EnrollmentFailed, match="token"):
-            ca_status.fetch_keys(urls, Token.parse(TOKEN), cas)
-        assert ca_status.fetch_keys(urls, Token.parse(NEW_TOKEN), cas)
+            ca_status.fetch_keys_from_any(urls, ClusterToken.parse(TOKEN), cas)
+        assert ca_status.fetch_keys_from_any(urls, ClusterToken.parse(NEW_TOKEN), cas)
         for machine in cluster:
             machine.restart()
         status = dqlite_py("status", f"--endpoints={first.url}", *tls_flags(first.certs))
@@ -137,7 +137,7 @@ def test_a_go_client_that_was_restarted_after_the_first_step_keeps_working(tmp_p
         machine.step("trust")
         flags = tls_flags(machine.certs)
         with FollowedCommand(machine.url, *flags, "watch", "k", "--rev=1") as watch:
-            for step in STEPS:
+            for step in ROTATION_STEPS:
                 machine.step(step)
                 assert etcdctl(machine.url, *flags, "put", "k", f"after-{step}")[0] == 0
                 watch.until(f"after-{step}")
@@ -153,7 +153,9 @@ def test_enrollment_rejects_a_former_token_that_peers_still_accept(tmp_path: Pat
         machine.restart()
         assert "token forget" in machine.certificate("rotate-ca").err
         with pytest.raises(EnrollmentFailed, match="token"):
-            enrollment.call(machine.url, Token.parse(TOKEN), enrollment.STATUS)
+            enrollment.send_request(
+                machine.url, ClusterToken.parse(TOKEN), enrollment.STATUS_REQUEST
+            )
 
 
 @pytest.mark.long
@@ -194,7 +196,7 @@ def test_machines_that_start_a_rotation_at_once_agree_on_one_ca(tmp_path: Path) 
         install(cluster)
         for attempt in range(3):
             old = shutil.copytree(cluster[0].certs, tmp_path / f"old{attempt}")
-            for step in STEPS:
+            for step in ROTATION_STEPS:
                 commands = [machine.certificate_command("rotate-ca", step) for machine in cluster]
                 running = [subprocess.Popen(command) for command in commands]
                 assert [process.wait(120) for process in running] == [0, 0, 0]
@@ -220,11 +222,11 @@ def test_a_server_joins_in_the_middle_of_a_rotation(tmp_path: Path, steps_before
     with machines(tmp_path, 2) as (first, second):
         install([first])
         old = shutil.copytree(first.certs, tmp_path / "old")
-        for step in STEPS[:steps_before]:
+        for step in ROTATION_STEPS[:steps_before]:
             first.step(step)
         assert second.provision(f"--server={first.url}") is None
         second.start()
-        for step in STEPS[steps_before:]:
+        for step in ROTATION_STEPS[steps_before:]:
             first.step(step)
             second.step(step)
         assert_rotated([first, second], old)
@@ -255,7 +257,7 @@ def assert_members_trust_each_other(cluster: Sequence[Machine]) -> None:
     for presenter in directories:
         for name in ("server", "peer"):
             for verifier in directories:
-                assert any(presenter.is_issued_by(name, ca) for ca in verifier.cas())
+                assert any(presenter.is_issued_by(name, ca) for ca in verifier.trusted_cas())
 
 
 def run_random_steps(cluster: Sequence[Machine], random: Random, restart_share: float) -> None:
@@ -265,7 +267,7 @@ def run_random_steps(cluster: Sequence[Machine], random: Random, restart_share: 
         unfinished = [machine for machine in cluster if first_ca in machine.files()["ca.crt"]]
         if not unfinished:
             return
-        machine, step = random.choice(unfinished), random.choice(STEPS)
+        machine, step = random.choice(unfinished), random.choice(ROTATION_STEPS)
         call, error = random.choice(
             [
                 ("rename", Killed()),
@@ -280,7 +282,7 @@ def run_random_steps(cluster: Sequence[Machine], random: Random, restart_share: 
         if random.random() < restart_share:
             victim = random.choice(cluster)
             victim.server.kill()
-            machine.certificate("rotate-ca", random.choice(STEPS))
+            machine.certificate("rotate-ca", random.choice(ROTATION_STEPS))
             assert_members_trust_each_other(cluster)
             victim.start()
     raise AssertionError("the rotation did not complete")
@@ -339,7 +341,7 @@ def test_a_full_disk_changes_no_file_in_any_step(tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (machine,):
         install([machine])
         (tmp_path / "small").mkdir()
-        for step in STEPS:
+        for step in ROTATION_STEPS:
             shell = ["sh", "-c", script, "sh", str(machine.certs), str(tmp_path / "small")]
             done = run(
                 ["unshare", "--mount", *shell, *machine.certificate_command("rotate-ca", step)]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.system.tls.self_signed import make_pair, now_utc
+from dqlite_py.system.tls.self_signed import make_key_pair, now_utc
 from tests.kit.pki import Authority
 from tests.kit.processes import Cluster, eventually
 from tests.kit.products import Options, under_test
@@ -46,7 +46,7 @@ def test_auto_tls_certificates_are_renewed_without_a_restart(tmp_path: Path) -> 
         folder = member.address.data_dir / "pki"
         # Install a certificate that is almost a year old.
         began = now_utc() - timedelta(days=360)
-        old, key = make_pair(["127.0.0.1", "localhost"], validity_years=1, now=began)
+        old, key = make_key_pair(["127.0.0.1", "localhost"], validity_years=1, now=began)
         (folder / "auto-client.key").write_bytes(key)
         (folder / "auto-client.crt").write_bytes(old)
 

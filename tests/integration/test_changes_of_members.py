@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.cluster.join import JoinRequest
-from dqlite_py.cluster.joiner import join
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.joiner import join_cluster
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.altered import altered
@@ -110,7 +110,9 @@ def test_an_abandoned_join_blocks_nothing_and_is_removed() -> None:
         first.client.call(rpc.MemberAddRequest(peerURLs=[NOBODY]))
         half_way = JoinRequest("half-way", ("http://127.0.0.1:10",), ("http://127.0.0.1:11",))
         url = f"http://{first.address.client}"
-        answer = asyncio.run(join([url], Token.parse(TOKEN), half_way, secrets.token_bytes))
+        answer = asyncio.run(
+            join_cluster([url], ClusterToken.parse(TOKEN), half_way, secrets.token_bytes)
+        )
         assert named(first, "half-way") == answer.member_id
         writes_go_on(first)
         second.start()
@@ -126,13 +128,15 @@ def test_an_unfinished_join_does_not_block_a_retry_by_the_same_server() -> None:
         first.start()
         wrong = JoinRequest(second.name, ("http://127.0.0.1:10",), ("http://127.0.0.1:11",))
         url = f"http://{first.address.client}"
-        answer = asyncio.run(join([url], Token.parse(TOKEN), wrong, secrets.token_bytes))
+        answer = asyncio.run(
+            join_cluster([url], ClusterToken.parse(TOKEN), wrong, secrets.token_bytes)
+        )
         second.start()
         assert named(first, second.name) not in (0, answer.member_id)
         assert len(first.client.members().members) == 2
         other = JoinRequest(second.name, ("http://127.0.0.1:12",), ("http://127.0.0.1:13",))
         with pytest.raises(StartRefused, match="duplicate"):
-            asyncio.run(join([url], Token.parse(TOKEN), other, secrets.token_bytes))
+            asyncio.run(join_cluster([url], ClusterToken.parse(TOKEN), other, secrets.token_bytes))
 
 
 def test_a_released_member_adds_members_through_a_current_leader() -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import _check
+from dqlite_py.journal.datadir import _document_checksum
 from dqlite_py.system.disk import OsDisk
 from tests.kit.processes import Cluster, ServerProcess, run
 from tests.kit.products import Dqlite, Options
@@ -113,7 +113,7 @@ def make_newer_segment(path: Path) -> None:
 
 def make_newer_identity(path: Path) -> None:
     document = json.loads(path.read_bytes()) | {"format": 2}
-    document["check"] = _check(document)
+    document["check"] = _document_checksum(document)
     path.write_text(json.dumps(document, indent=2, sort_keys=True) + "\n")
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.journal import base_index
-from dqlite_py.journal.sums_file import SumsFile
+from dqlite_py.journal.sums_file import ChecksumFile
 from dqlite_py.system.disk import OsDisk
 from tests.kit.check import check
 from tests.kit.processes import Cluster, ServerProcess, eventually
@@ -188,7 +188,7 @@ def all_summed(server: ServerProcess) -> bool:
         for name in ("etcd.sums", "etcd.sums-copy"):
             with suppress(FileNotFoundError):
                 shutil.copy(path.with_name(name), folder)
-        sums = SumsFile(disk, f"{folder}/etcd.sums").load(base)
+        sums = ChecksumFile(disk, f"{folder}/etcd.sums").load(base)
     pages = path.stat().st_size // PAGE_BYTES
     return sums is not None and len(sums) >= pages and 0 not in sums
 

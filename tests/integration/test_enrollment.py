@@ -17,9 +17,9 @@ import dqlite_py as driver
 from dqlite_py.cli import provision
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.certificates import CertificateDirectory
-from dqlite_py.cluster.enrollment import EnrollmentFailed, Frame
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFrame
 from dqlite_py.cluster.enrollment_service import EnrollmentService
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from jepsen.nodes.released import SECOND
 from tests.kit.etcdctl import etcdctl
 from tests.kit.pki import Authority
@@ -110,37 +110,37 @@ def test_a_witness_gets_no_ca_key_and_cannot_act_as_a_client(
 
 def test_the_key_is_sealed_and_a_changed_request_is_rejected(founder: Machine) -> None:
     fields = {
-        "kind": enrollment.CA_KEYS,
+        "kind": enrollment.CA_KEYS_REQUEST,
         "public_key": X25519PrivateKey.generate().public_key().public_bytes_raw().hex(),
         "cas": founder.files()["ca.crt"].decode(),
     }
-    request = enrollment.request_frame(Token.parse(TOKEN), fields)
-    response = Frame.decode(exchange(founder, request.encode()))
+    request = enrollment.request_frame(ClusterToken.parse(TOKEN), fields)
+    response = EnrollmentFrame.decode(exchange(founder, request.encode()))
     assert response is not None
     sealed = bytes.fromhex(json.loads(response.body)["sealed"])
     for line in founder.files()["ca.key"].splitlines():
         assert line not in sealed + response.body
-    changed = Frame(request.mac, request.body.replace(b'"nonce": "', b'"nonce": "0'))
-    assert exchange(founder, changed.encode()) == enrollment.REJECTION.encode()
+    changed = EnrollmentFrame(request.mac, request.body.replace(b'"nonce": "', b'"nonce": "0'))
+    assert exchange(founder, changed.encode()) == enrollment.REJECTION_FRAME.encode()
 
 
 def test_a_response_to_another_request_is_not_trusted(monkeypatch: pytest.MonkeyPatch) -> None:
-    token = Token.parse(TOKEN)
+    token = ClusterToken.parse(TOKEN)
     recorded = enrollment.response_frame(token, enrollment.request_frame(token, {}), {})
     monkeypatch.setattr(enrollment, "_exchange", lambda _url, _request: recorded)
     with pytest.raises(EnrollmentFailed):
-        enrollment.call("https://127.0.0.1:2379", token, enrollment.STATUS)
+        enrollment.send_request("https://127.0.0.1:2379", token, enrollment.STATUS_REQUEST)
 
 
 def test_damaged_requests_are_rejected_or_treated_as_incomplete(founder: Machine) -> None:
     service, random = EnrollmentService(str(founder.certs)), Random(1)
-    service.token = Token.parse(TOKEN)
-    valid = enrollment.request_frame(service.token, {"kind": enrollment.STATUS}).encode()
+    service.token = ClusterToken.parse(TOKEN)
+    valid = enrollment.request_frame(service.token, {"kind": enrollment.STATUS_REQUEST}).encode()
     for _ in range(500):
         damaged = bytearray(valid)
         damaged[random.randrange(len(valid))] ^= random.randrange(1, 256)
-        assert service.respond(bytes(damaged)) in (None, enrollment.REJECTION.encode())
-    for fields in ({}, {"kind": "other"}, {"kind": enrollment.CA_KEYS, "cas": 1}):
+        assert service.respond(bytes(damaged)) in (None, enrollment.REJECTION_FRAME.encode())
+    for fields in ({}, {"kind": "other"}, {"kind": enrollment.CA_KEYS_REQUEST, "cas": 1}):
         response = service.respond(enrollment.request_frame(service.token, fields).encode())
         assert response is not None
         assert b'{"error"' in response
@@ -148,8 +148,8 @@ def test_damaged_requests_are_rejected_or_treated_as_incomplete(founder: Machine
 
 def test_a_short_token_does_not_release_the_key(founder: Machine) -> None:
     service = EnrollmentService(str(founder.certs))
-    service.token = Token.parse("guessable")
-    request = enrollment.request_frame(service.token, {"kind": enrollment.CA_KEYS})
+    service.token = ClusterToken.parse("guessable")
+    request = enrollment.request_frame(service.token, {"kind": enrollment.CA_KEYS_REQUEST})
     assert b"32 characters" in service.respond(request.encode()) or b""
 
 

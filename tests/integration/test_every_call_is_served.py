@@ -12,7 +12,7 @@ import grpc
 import pytest
 from google.protobuf import descriptor_pb2
 
-from dqlite_py.api.gateway import METHODS
+from dqlite_py.api.gateway import METHOD_BY_URL_PATH
 from dqlite_py.pb import reflection_v1_pb2 as reflection
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Dqlite
@@ -94,8 +94,8 @@ def test_every_method_except_range_stream_has_a_json_path(
     channel: grpc.Channel, member: ServerProcess
 ) -> None:
     described = methods(channel)
-    assert set(METHODS.values()) == set(described) - WITHOUT_PATH
-    for path, method in METHODS.items():
+    assert set(METHOD_BY_URL_PATH.values()) == set(described) - WITHOUT_PATH
+    for path, method in METHOD_BY_URL_PATH.items():
         if described[method].server_streaming:
             continue  # streams have their own tests
         url, limit = f"http://{member.address.client}{path}", {"grpc-timeout": f"{WAIT_S}S"}

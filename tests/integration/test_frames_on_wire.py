@@ -16,7 +16,7 @@ from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica.entries import CreateEntry, FramesEntry, decode
+from dqlite_py.replica.entries import CreateDatabaseEntry, FramesEntry, decode
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.vfs import frames
 from tests.kit.check import assert_identical_files, check
@@ -67,11 +67,11 @@ def rebuilt(entries: list[Entry]) -> bytes:
     frames_seen = 0
     for entry in entries:
         meaning = decode(entry.data) if entry.kind is EntryKind.NORMAL else None
-        if isinstance(meaning, CreateEntry):
+        if isinstance(meaning, CreateDatabaseEntry):
             assert not image
-            image[:] = meaning.genesis
+            image[:] = meaning.first_page
         elif isinstance(meaning, FramesEntry):
-            size = frames.page_size_of(meaning.frames)
+            size = frames.encoded_page_size(meaning.frames)
             batch = frames.decode(meaning.frames, partial(page_of, bytes(image), size))
             frames_seen += len(batch.pages)
             image.extend(bytes(max(0, batch.page_count * batch.page_size - len(image))))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from dqlite_py.replica.export import MOST_COPIES
+from dqlite_py.replica.export import MAX_OPEN_COPIES
 from tests.kit import raw_h2 as h2
 from tests.kit.altered import altered
 from tests.kit.processes import Cluster, ServerProcess, eventually
@@ -33,14 +33,14 @@ def member() -> Iterator[ServerProcess]:
 
 def test_snapshots_that_nobody_reads_are_few(member: ServerProcess) -> None:
     with RawConnection(member.address.client_port) as slow:
-        for number in range(MOST_COPIES):
+        for number in range(MAX_OPEN_COPIES):
             stream = 2 * number + 1
             slow.send(h2.headers(stream, h2.request_fields(SNAPSHOT.encode())))
             slow.send(h2.data(stream, h2.message(b""), end_stream=True))
 
         def begun() -> bool:
             slow.listen(0.02)
-            return sum(frame.kind == h2.HEADERS for frame in slow.kept) == MOST_COPIES
+            return sum(frame.kind == h2.HEADERS for frame in slow.kept) == MAX_OPEN_COPIES
 
         eventually(begun, "as many snapshots as there may be")
         with grpc.insecure_channel(member.address.client) as channel:

@@ -14,7 +14,7 @@ from os import urandom
 import grpc
 import pytest
 
-from dqlite_py.metrics.catalogue import SERIES
+from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.sql_pb2 import CreateDatabaseRequest, DropDatabaseRequest
 from tests.abuse.attacks import BIG_KEY, GET_BIG, RANGE
@@ -58,7 +58,7 @@ SCHEDULED = dict.fromkeys(
 )
 # Seen on a server whose backup destination fails.
 OF_BACKUPS = dict.fromkeys(
-    (name for name in SERIES if name.startswith("dqlite_backup_")),
+    (name for name in METRIC_FAMILIES if name.startswith("dqlite_backup_")),
     "tests/status/test_backup_monitoring.py",
 )
 # Seen on a server whose disk has changed a bit.
@@ -452,4 +452,10 @@ def test_every_series_has_been_seen_to_move(request: pytest.FixtureRequest) -> N
     others = {item for item in request.session.items if item.module is request.module}
     if len(others) < 15:
         not_applicable("only when all tests of this file run")
-    assert set(SERIES) - MOVED == {*BRIEF, *SCHEDULED, *OF_BACKUPS, *DAMAGED, *OF_WITNESSES}
+    assert set(METRIC_FAMILIES) - MOVED == {
+        *BRIEF,
+        *SCHEDULED,
+        *OF_BACKUPS,
+        *DAMAGED,
+        *OF_WITNESSES,
+    }

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.backup import archive
-from dqlite_py.backup.restore import KUBERNETES_BUMP
+from dqlite_py.backup.restore import KUBERNETES_REVISION_BUMP
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.backup.test_archive import keyspace
 from tests.backup.test_disasters import run_snapshot, snapshot
@@ -60,7 +60,7 @@ def test_a_cluster_goes_back_to_a_snapshot_and_the_other_server_rejoins(tmp_path
         assert after.cluster_id != before.cluster_id
         assert after.member_id == before.member_id
         assert first.client.get(POD) == b"good"
-        assert first.client.revision() > max(seen, KUBERNETES_BUMP)
+        assert first.client.revision() > max(seen, KUBERNETES_REVISION_BUMP)
         with pytest.raises(Refused, match="compacted"):
             first.client.call(rpc.RangeRequest(key=POD, revision=seen))
 
@@ -166,6 +166,8 @@ def test_every_kind_of_restore_takes_a_point_from_a_backup_directory(tmp_path: P
 
 def test_a_stale_snapshot_is_restored_with_a_warning(tmp_path: Path) -> None:
     path = str(tmp_path / "stale.zip")
-    archive.write(path, archive.Origin("1", 1, 9, 1, 1.7e9, stale=True), [keyspace(tmp_path / "k")])
+    archive.write_snapshot(
+        path, archive.SnapshotOrigin("1", 1, 9, 1, 1.7e9, stale=True), [keyspace(tmp_path / "k")]
+    )
     done = run_snapshot("restore", path, f"--data-dir={tmp_path}/data")
     assert (done.returncode, "acknowledged writes may be missing" in done.stderr) == (0, True)

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import INTERRUPTED
+from dqlite_py.sqlite.statements import SQLITE_INTERRUPT
 from tests.kit.processes import Cluster, eventually
 from tests.kit.sql_client import SERVICE, SqlClient
 from tests.kit.sql_cluster import statement
@@ -57,7 +57,7 @@ def test_a_request_is_interrupted_by_its_key_through_any_member(cluster: Cluster
         with ThreadPoolExecutor(1) as thread:
             running = thread.submit(client.call, "Execute", request)
             answer = interrupted(clients, key, running)
-        assert (answer.error.code, answer.error.message) == (INTERRUPTED, "interrupted")
+        assert (answer.error.code, answer.error.message) == (SQLITE_INTERRUPT, "interrupted")
         assert not client.execute(NAME, "INSERT INTO t(b) VALUES(1)").error.code
     for client in clients:
         client.close()

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import BUSY_SNAPSHOT
+from dqlite_py.sqlite.statements import SQLITE_BUSY_SNAPSHOT
 from tests.kit.processes import Cluster
 from tests.kit.sql_client import SqlClient
 from tests.kit.sql_cluster import plain, statement
@@ -44,6 +44,6 @@ def test_nobody_is_left_if_two_go_home_at_once() -> None:
         assert [number for number, _ in seen.values()] == [2, 2]
         assert leave("doctor", 1, seen["doctor"][1]) == 0
         assert leave("nurse", 1, seen["nurse"][1]) == 0  # the other table is nothing to them
-        assert leave("doctor", 2, seen["doctor"][1]) == BUSY_SNAPSHOT
-        assert leave("nurse", 2, seen["nurse"][1]) == BUSY_SNAPSHOT
+        assert leave("doctor", 2, seen["doctor"][1]) == SQLITE_BUSY_SNAPSHOT
+        assert leave("nurse", 2, seen["nurse"][1]) == SQLITE_BUSY_SNAPSHOT
         assert [on_call(client, table)[0] for table in TABLES] == [1, 1]

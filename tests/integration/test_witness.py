@@ -96,9 +96,13 @@ def test_whatever_tells_of_the_members_says_which_is_the_witness(site: Site) -> 
 def test_command_on_the_machine_of_the_witness_says_where_to_ask(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("dqlite_py.cli.diagnosis.WITNESS_PORT", site.witness.address.metrics_port)
+    monkeypatch.setattr(
+        "dqlite_py.cli.diagnosis.DEFAULT_METRICS_PORT", site.witness.address.metrics_port
+    )
     nobody = site.witness.address.client
-    monkeypatch.setattr("dqlite_py.cli.diagnosis.DEFAULT_PORT", int(nobody.rpartition(":")[2]))
+    monkeypatch.setattr(
+        "dqlite_py.cli.diagnosis.DEFAULT_CLIENT_PORT", int(nobody.rpartition(":")[2])
+    )
     assert main(["status", "--endpoints", nobody]) == 1
     told = capsys.readouterr().err
     assert "witness" in told

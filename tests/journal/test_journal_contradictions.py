@@ -11,30 +11,37 @@ import msgpack
 import pytest
 
 from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal import AppendBatch, DataDir, Identity, Manifest, RaftStorage, StorageLimits
+from dqlite_py.journal import (
+    AppendBatch,
+    DataDir,
+    LogManifest,
+    LogStorageLimits,
+    MemberIdentity,
+    RaftStorage,
+)
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import MANIFEST_FILE, store_sealed
-from dqlite_py.journal.reserve import Reserve
+from dqlite_py.journal.datadir import MANIFEST_FILE, store_checksummed
+from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.segment import (
-    DATA_START,
-    Placement,
+    FIRST_BATCH_OFFSET,
+    EntryLocation,
     SegmentHeader,
+    checksum_seed,
     decode_batch,
     decode_entry,
     decode_header,
     encode_batch,
-    seed_of,
 )
-from dqlite_py.journal.spares import SparePool
+from dqlite_py.journal.spares import SpareSegmentPool
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
 from tests.kit.disk import SimulatedDisk
 
 LOG = "/log"
-START = Manifest(1, 0, 0, ConfState((1,)))
-LIMITS = StorageLimits(segment_bytes=2048, first_segment_bytes=2048, step_bytes=2048)
+START = LogManifest(1, 0, 0, ConfState((1,)))
+LIMITS = LogStorageLimits(segment_bytes=2048, first_segment_bytes=2048, zeroing_step_bytes=2048)
 FIRST = f"{LOG}/{1:016x}.seg"
-SEED = seed_of(1)
+SEED = checksum_seed(1)
 ENTRY = Entry(1, 1, EntryKind.NORMAL, b"data")
 
 
@@ -47,7 +54,7 @@ def write(disk: SimulatedDisk, path: str, data: bytes) -> None:
 
 def segment(sequence: int, hard_state: HardState | None, *entries: Entry) -> bytes:
     header = SegmentHeader(sequence, 1, 0, 0, 2048)
-    batch, _ = encode_batch(seed_of(sequence), DATA_START, hard_state, entries)
+    batch, _ = encode_batch(checksum_seed(sequence), FIRST_BATCH_OFFSET, hard_state, entries)
     return (header.encode() + batch).ljust(2048, b"\0")
 
 
@@ -70,7 +77,7 @@ def test_segment_that_no_writer_produces_is_refused_and_unchanged(data: bytes, d
 
 def test_header_with_a_wrong_magic_and_a_valid_checksum_is_refused() -> None:
     body = b"SOMETHIN" + SegmentHeader(1, 1, 0, 0, 2048).encode()[8:56]
-    data = (body + struct.pack("<I", crc32(body))).ljust(DATA_START, b"\0")
+    data = (body + struct.pack("<I", crc32(body))).ljust(FIRST_BATCH_OFFSET, b"\0")
     with pytest.raises(CorruptFile, match="log segment"):
         decode_header(FIRST, data)
 
@@ -96,27 +103,29 @@ def test_record_with_another_index_or_term_is_not_decoded(other: dict[str, int])
     batch, (placement,) = encode_batch(SEED, 0, None, [ENTRY])
     assert decode_entry(batch, 0, SEED, placement) == ENTRY
     wanted = {"index": 1, "term": 1} | other
-    elsewhere = Placement(offset=placement.offset, stored_bytes=placement.stored_bytes, **wanted)
+    elsewhere = EntryLocation(
+        offset=placement.offset, stored_bytes=placement.stored_bytes, **wanted
+    )
     assert decode_entry(batch, 0, SEED, elsewhere) is None
 
 
 def test_segment_truncated_while_open_is_reported_as_damaged() -> None:
     disk = SimulatedDisk(Random(1))
-    limits = StorageLimits(
-        segment_bytes=2048, first_segment_bytes=2048, step_bytes=2048, cache_bytes=1
+    limits = LogStorageLimits(
+        segment_bytes=2048, first_segment_bytes=2048, zeroing_step_bytes=2048, cache_bytes=1
     )
     storage = RaftStorage.open(disk, LOG, START, limits)
     for index in (1, 2):
         entry = Entry(1, index, EntryKind.NORMAL, b"x" * 300)
         storage.publish(storage.write([AppendBatch((entry,), HardState(1, 0, index - 1))]))
-    disk.open(FIRST).truncate(DATA_START + 300)
+    disk.open(FIRST).truncate(FIRST_BATCH_OFFSET + 300)
     with pytest.raises(CorruptFile, match="entry 1 is damaged"):
         storage.entries(1, 2, 1 << 20)
 
 
 def test_base_index_with_a_wrong_length_is_refused() -> None:
     disk = SimulatedDisk(Random(1))
-    store_sealed(disk, "/a.base", b"DQPB", base.VERSION, bytes(15))
+    store_checksummed(disk, "/a.base", b"DQPB", base.VERSION, bytes(15))
     with pytest.raises(CorruptFile, match="base index"):
         base.load(disk, "/a.base")
 
@@ -125,7 +134,7 @@ def test_base_index_with_a_wrong_length_is_refused() -> None:
 def test_manifest_with_a_wrong_structure_is_refused(content: object) -> None:
     disk = SimulatedDisk(Random(1))
     body = msgpack.packb(content)
-    store_sealed(disk, f"/{MANIFEST_FILE}", b"DQPM", manifests.VERSION, body)
+    store_checksummed(disk, f"/{MANIFEST_FILE}", b"DQPM", manifests.VERSION, body)
     with pytest.raises(CorruptFile, match="manifest"):
         manifests.load(disk, "")
 
@@ -140,7 +149,7 @@ def failing(disk: SimulatedDisk, part: str) -> None:
         ("/db", lambda disk, opened: DataDir.open(disk, "/e")),
         ("token", lambda disk, opened: opened.load_token()),
         ("token", lambda disk, opened: opened.store_token("secret")),
-        ("identity", lambda disk, opened: opened.store_identity(Identity(1, 2, "n"))),
+        ("identity", lambda disk, opened: opened.store_identity(MemberIdentity(1, 2, "n"))),
     ],
 )
 def test_disk_error_in_the_data_directory_names_the_path(
@@ -158,7 +167,7 @@ def test_disk_error_in_the_data_directory_names_the_path(
 def test_full_disk_while_creating_a_segment_raises_disk_failed() -> None:
     disk = SimulatedDisk(Random(1))
     disk.mkdir(LOG)
-    pool = SparePool(disk, Reserve(disk, LOG, 0), LOG, 4096, 1024)
+    pool = SpareSegmentPool(disk, DiskReserve(disk, LOG, 0), LOG, 4096, 1024)
     disk.fault = lambda operation, path: OSError(28, "full") if operation == "pwrite" else None
     with pytest.raises(DiskFailed, match="full"):
         pool.take(100, 2048)

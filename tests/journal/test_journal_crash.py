@@ -96,7 +96,7 @@ def test_random_operations_with_random_power_cuts_match_the_model(seed: int) -> 
             pass
         disk.crash()
         log.reopen()
-        torn += log.storage.torn_bytes > 0
+        torn += log.storage.torn_tail_bytes > 0
 
 
 def test_the_random_runs_do_reach_torn_batches() -> None:
@@ -110,8 +110,8 @@ def test_the_random_runs_do_reach_torn_batches() -> None:
             log.append(2, 1, [bytes([1]) * 1200])
         disk.crash()
         log.reopen()
-        torn += log.storage.torn_bytes > 0
-        assert log.storage.torn_bytes == 0 or log.storage.last_index() == 1
+        torn += log.storage.torn_tail_bytes > 0
+        assert log.storage.torn_tail_bytes == 0 or log.storage.last_index() == 1
     assert torn > 5
 
 

@@ -8,24 +8,31 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedTail, Fatal, NewerFormat
-from dqlite_py.journal import AppendBatch, DataDir, Identity, Manifest, RaftStorage, StorageLimits
+from dqlite_py.journal import (
+    AppendBatch,
+    DataDir,
+    LogManifest,
+    LogStorageLimits,
+    MemberIdentity,
+    RaftStorage,
+)
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.recovery import judge_tail
+from dqlite_py.journal.recovery import require_torn_tail
 from dqlite_py.journal.segment import (
     BATCH_MAGIC,
-    DATA_START,
+    FIRST_BATCH_OFFSET,
     SegmentHeader,
+    checksum_seed,
     encode_batch,
-    seed_of,
 )
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
 from tests.kit.disk import SECTOR_BYTES, SimulatedDisk
 from tests.kit.log_model import read_all
 
 LOG = "/log"
-START = Manifest(1, 0, 0, ConfState((1,)))
-LIMITS = StorageLimits(segment_bytes=2048, first_segment_bytes=2048, step_bytes=2048)
+START = LogManifest(1, 0, 0, ConfState((1,)))
+LIMITS = LogStorageLimits(segment_bytes=2048, first_segment_bytes=2048, zeroing_step_bytes=2048)
 FIRST, SECOND = f"{LOG}/{1:016x}.seg", f"{LOG}/{2:016x}.seg"
 
 
@@ -107,7 +114,7 @@ def test_a_zeroed_sector_below_the_watermark_is_refused(disk: SimulatedDisk, sec
 
 
 def test_a_damaged_batch_followed_by_another_is_below_the_watermark(disk: SimulatedDisk) -> None:
-    disk.flip(SECOND, DATA_START + 800)  # within the second batch of the second segment
+    disk.flip(SECOND, FIRST_BATCH_OFFSET + 800)  # within the second batch of the second segment
     with pytest.raises(CorruptFile, match="sync watermark recorded"):
         open_log(disk)
 
@@ -141,7 +148,7 @@ def write_segment(
     disk = SimulatedDisk(Random(0))
     disk.mkdir(LOG)
     header = SegmentHeader(1, first, previous_term, 0, 2048).encode()
-    batch, _ = encode_batch(seed_of(1), DATA_START, state, (entry,))
+    batch, _ = encode_batch(checksum_seed(1), FIRST_BATCH_OFFSET, state, (entry,))
     disk.open(FIRST, create=True).pwrite((header + batch).ljust(2048, b"\0"), 0)
     return disk
 
@@ -166,15 +173,15 @@ def test_a_log_that_ends_before_its_own_start_is_refused() -> None:
 
 def batch_of(length: int) -> tuple[bytes, int, int]:
     """Return a segment image with one batch across a sector boundary, and its start and end."""
-    start = DATA_START + 8 * 60  # the batch's header straddles a sector boundary
+    start = FIRST_BATCH_OFFSET + 8 * 60  # the batch's header straddles a sector boundary
     entry = Entry(1, 1, EntryKind.NORMAL, bytes(length))
-    data, _ = encode_batch(seed_of(9), start, HardState(1, 1, 0), (entry,))
+    data, _ = encode_batch(checksum_seed(9), start, HardState(1, 1, 0), (entry,))
     image = bytes(start) + data
     return image.ljust(8192, b"\0"), start, start + len(data)
 
 
 def judge(image: bytes, start: int) -> None:
-    judge_tail("segment", image, seed_of(9), start, len(image.rstrip(b"\0")))
+    require_torn_tail("segment", image, checksum_seed(9), start, len(image.rstrip(b"\0")))
 
 
 @pytest.mark.parametrize("length", [0, 300, 2000])
@@ -202,7 +209,7 @@ def test_no_single_damaged_byte_makes_a_complete_batch_look_torn(length: int) ->
 
 def test_an_old_entry_damaged_while_running_is_refused_when_read(disk: SimulatedDisk) -> None:
     storage = open_log(disk)
-    disk.flip(FIRST, DATA_START + 200)
+    disk.flip(FIRST, FIRST_BATCH_OFFSET + 200)
     with pytest.raises(CorruptFile, match="entry 1 is damaged"):
         storage.entries(1, 2, 1 << 20)
 
@@ -222,8 +229,8 @@ def small_files() -> dict[str, tuple[SimulatedDisk, str, Callable[[SimulatedDisk
     """Return each state file with a function that reads it."""
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
-    directory.store_identity(Identity(0x1234, 0xABCDEF, "näme"))
-    manifests.store(disk, "/d", Manifest(3, 70, 4, ConfState((1, 2), (1,), (5,)), b"catalogue"))
+    directory.store_identity(MemberIdentity(0x1234, 0xABCDEF, "näme"))
+    manifests.store(disk, "/d", LogManifest(3, 70, 4, ConfState((1, 2), (1,), (5,)), b"catalogue"))
     base.store(disk, "/d/etcd.base", base.BaseIndex(70, 66))
     return {
         "identity": (disk, "/d/identity.json", lambda d: DataDir.open(d, "/d").identity),

@@ -10,15 +10,15 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import CorruptFile, DataDirInUse, DiskFailed, NewerFormat, StartRefused
-from dqlite_py.journal import DataDir, Identity, Manifest
+from dqlite_py.journal import DataDir, LogManifest, MemberIdentity
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import _check, load_sealed, store_sealed
+from dqlite_py.journal.datadir import _document_checksum, load_checksummed, store_checksummed
 from dqlite_py.raft import ConfState
 from dqlite_py.system.disk import OsDisk
 from tests.kit.disk import PowerCut, SimulatedDisk
 
-IDENTITY = Identity(0xFFFF_0000_1234_5678, 0x8E9E05C52164694D, "alpha")
+IDENTITY = MemberIdentity(0xFFFF_0000_1234_5678, 0x8E9E05C52164694D, "alpha")
 
 
 def test_a_new_directory_has_no_identity_until_one_is_stored() -> None:
@@ -53,19 +53,19 @@ def test_a_directory_with_foreign_files_is_refused_and_unchanged(tmp_path: Path)
 def test_state_files_exist_until_they_are_removed() -> None:
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
-    assert not directory.has_document("note.json")
-    directory.store_document("note.json", {"text": "kept"})
-    assert directory.has_document("note.json")
-    directory.remove_document("note.json")
-    directory.remove_document("note.json")
-    assert directory.load_document("note.json") is None
+    assert not directory.has_state_file("note.json")
+    directory.store_state_file("note.json", {"text": "kept"})
+    assert directory.has_state_file("note.json")
+    directory.remove_state_file("note.json")
+    directory.remove_state_file("note.json")
+    assert directory.load_state_file("note.json") is None
 
 
 def test_an_identity_with_an_invalid_member_id_is_refused() -> None:
     disk = SimulatedDisk(Random(0))
     directory = DataDir.open(disk, "/d")
     assert not DataDir.has_identity(disk, "/d")
-    directory.store_document("identity.json", {"cluster_id": "1", "member_id": "none"})
+    directory.store_state_file("identity.json", {"cluster_id": "1", "member_id": "none"})
     directory.close()
     assert DataDir.has_identity(disk, "/d")
     with pytest.raises(CorruptFile, match="identity file"):
@@ -78,7 +78,7 @@ def test_a_newer_format_is_refused() -> None:
     disk = SimulatedDisk(Random(0))
     disk.mkdir("/d")
     document = {"format": 2, "cluster_id": "1", "member_id": "2", "name": "x"}
-    document["check"] = _check(document)
+    document["check"] = _document_checksum(document)
     text = json.dumps(document, indent=2, sort_keys=True) + "\n"
     disk.open("/d/identity.json", create=True).pwrite(text.encode(), 0)
     with pytest.raises(NewerFormat):
@@ -112,7 +112,7 @@ def test_paths_name_generation_and_database() -> None:
     directory = DataDir.open(SimulatedDisk(Random(0)), "/d")
     assert directory.raft_path == "/d/raft"
     assert directory.database_path(3, "etcd") == "/d/db/3/etcd.sqlite"
-    assert directory.base_path(3, "etcd") == "/d/db/3/etcd.base"
+    assert directory.base_index_path(3, "etcd") == "/d/db/3/etcd.base"
 
 
 def test_disk_errors_are_fatal() -> None:
@@ -129,8 +129,8 @@ def test_disk_errors_are_fatal() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_power_cut_while_replacing_the_manifest_leaves_the_old_or_the_new(seed: int) -> None:
-    old = Manifest(1, 10, 2, ConfState((1, 2, 3)), b"old" * 300)
-    new = Manifest(2, 99, 5, ConfState((1,), (1, 2), (4,), (2,), True), b"new" * 200)
+    old = LogManifest(1, 10, 2, ConfState((1, 2, 3)), b"old" * 300)
+    new = LogManifest(2, 99, 5, ConfState((1,), (1, 2), (4,), (2,), True), b"new" * 200)
     seen = set()
     for cut in range(8):
         disk = SimulatedDisk(Random(100 * seed + cut))
@@ -160,7 +160,7 @@ def test_an_absent_file_loads_as_none() -> None:
 def test_a_checksummed_file_of_the_next_version_is_refused() -> None:
     disk = SimulatedDisk(Random(0))
     disk.mkdir("/d")
-    store_sealed(disk, "/d/file", b"KIND", 2, b"body")
-    assert load_sealed(disk, "/d/file", b"KIND", 2) == b"body"
+    store_checksummed(disk, "/d/file", b"KIND", 2, b"body")
+    assert load_checksummed(disk, "/d/file", b"KIND", 2) == b"body"
     with pytest.raises(NewerFormat):
-        load_sealed(disk, "/d/file", b"KIND", 1)
+        load_checksummed(disk, "/d/file", b"KIND", 1)

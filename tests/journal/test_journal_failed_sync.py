@@ -16,8 +16,8 @@ import pytest
 
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.datadir import DataDir, Identity
-from dqlite_py.journal.sums_file import SumsFile
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.journal.sums_file import ChecksumFile
 from tests.journal.test_journal_crash import CHANGES, script
 from tests.kit.disk import PowerCut, SimulatedDisk, failing_sync
 from tests.kit.log_model import DIRECTORY, DrivenLog, random_step
@@ -166,29 +166,29 @@ def test_checksums_stored_after_a_failed_sync_survive_in_both_files(failed_file:
     disk = SimulatedDisk(NothingSurvives())
     disk.mkdir("/db")
     old, new = BaseIndex(1, 1), BaseIndex(3, 3)
-    sums_file, sums = SumsFile(disk, SUMS), array("I", range(1, 1001))
+    sums_file, sums = ChecksumFile(disk, SUMS), array("I", range(1, 1001))
     sums_file.store(old, sums, ())
     disk.fault = failing_sync(skipped=failed_file)
     with pytest.raises(DiskFailed):
         sums_file.store(BaseIndex(2, 2), sums, range(1, 1001))
     disk.kill()
-    sums_file = SumsFile(disk, SUMS)
+    sums_file = ChecksumFile(disk, SUMS)
     assert sums_file.load(old) == sums
     sums[0] = 7
     sums_file.store(new, sums, [1])
     disk.crash()
     assert disk.read(SUMS) == disk.read(f"{SUMS}-copy")
-    assert SumsFile(disk, SUMS).load(new) == sums
+    assert ChecksumFile(disk, SUMS).load(new) == sums
 
 
 def test_checksums_that_the_base_confirms_are_not_written_at_a_start() -> None:
     disk = SimulatedDisk(Random(0))
     disk.mkdir("/db")
-    sums_file, sums = SumsFile(disk, SUMS), array("I", [5, 6])
+    sums_file, sums = ChecksumFile(disk, SUMS), array("I", [5, 6])
     for index in (1, 2):
         sums_file.store(BaseIndex(index, index), sums, [1])
     changes = disk.changes
-    assert SumsFile(disk, SUMS).load(BaseIndex(2, 2)) == sums
+    assert ChecksumFile(disk, SUMS).load(BaseIndex(2, 2)) == sums
     assert disk.changes == changes
 
 
@@ -196,9 +196,9 @@ def test_the_copy_of_the_checksums_replaces_a_missing_file() -> None:
     disk = SimulatedDisk(Random(0))
     disk.mkdir("/db")
     base, sums = BaseIndex(1, 1), array("I", [5, 6])
-    SumsFile(disk, SUMS).store(base, sums, ())
+    ChecksumFile(disk, SUMS).store(base, sums, ())
     disk.unlink(SUMS)
-    assert SumsFile(disk, SUMS).load(base) == sums
+    assert ChecksumFile(disk, SUMS).load(base) == sums
     assert disk.read(SUMS) == disk.read(f"{SUMS}-copy")
 
 
@@ -206,9 +206,9 @@ def test_the_copy_of_the_checksums_replaces_a_missing_file() -> None:
 @pytest.mark.parametrize(
     "store",
     [
-        lambda directory: directory.store_identity(Identity(1, 2, "one")),
+        lambda directory: directory.store_identity(MemberIdentity(1, 2, "one")),
         lambda directory: directory.store_token("secret"),
-        lambda directory: directory.store_document("state.json", {"step": 2}),
+        lambda directory: directory.store_state_file("state.json", {"step": 2}),
     ],
     ids=["identity", "token", "document"],
 )
@@ -220,7 +220,7 @@ def test_a_state_file_read_at_startup_survives_a_power_cut(
     def start() -> tuple[object, ...]:
         directory = DataDir.open(disk, DIRECTORY)
         directory.close()
-        return directory.identity, directory.load_token(), directory.load_document("state.json")
+        return directory.identity, directory.load_token(), directory.load_state_file("state.json")
 
     directory = DataDir.open(disk, DIRECTORY)
     disk.fault = failing_sync(skipped=skipped, directories=True)

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.errors import DiskFailed, DiskFull
 from dqlite_py.journal import AppendBatch, RaftStorage, manifest
-from dqlite_py.journal.reserve import Reserve
+from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.raft import Entry, EntryKind, HardState
 from tests.kit.disk import PowerCut, SimulatedDisk, no_space
 from tests.kit.log_model import DIRECTORY, LOG, START, DrivenLog, random_step, read_all
@@ -33,7 +33,7 @@ def _fill_greedily(disk: SimulatedDisk) -> None:
 def _prepare(storage: RaftStorage) -> None:
     """Prepare a spare segment, as far as space permits."""
     try:
-        while storage.prepare():
+        while storage.prepare_spare():
             pass
     except DiskFull:
         return
@@ -129,7 +129,7 @@ def test_the_spare_segment_survives_restarts_on_a_full_disk() -> None:
 def test_state_files_are_replaced_when_all_released_space_is_taken() -> None:
     disk = _disk()
     disk.mkdir(LOG)
-    reserve = Reserve(disk, LOG, _BALLAST_BYTES)
+    reserve = DiskReserve(disk, LOG, _BALLAST_BYTES)
     reserve.refill()
     _fill_greedily(disk)
     for index in range(1, 30):
@@ -141,16 +141,16 @@ def test_state_files_are_replaced_when_all_released_space_is_taken() -> None:
         reserve.refill()
     disk.unfill()
     reserve.refill()
-    assert reserve.is_whole
-    assert reserve.held_bytes() == _BALLAST_BYTES
+    assert reserve.is_fully_allocated
+    assert reserve.ballast_size_bytes() == _BALLAST_BYTES
 
 
 def test_the_ballast_is_released_only_as_far_as_needed() -> None:
     disk = _disk()
     disk.mkdir(LOG)
-    reserve = Reserve(disk, LOG, _BALLAST_BYTES)
+    reserve = DiskReserve(disk, LOG, _BALLAST_BYTES)
     reserve.refill()
     disk.fill()
     reserve.disk.open(f"{DIRECTORY}/file", create=True).pwrite(bytes(10 << 10), 0)
-    assert reserve.held_bytes() == _BALLAST_BYTES - (10 << 10)
-    assert not reserve.is_whole
+    assert reserve.ballast_size_bytes() == _BALLAST_BYTES - (10 << 10)
+    assert not reserve.is_fully_allocated

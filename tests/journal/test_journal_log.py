@@ -8,17 +8,17 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import DiskFailed, InvariantBroken
-from dqlite_py.journal import AppendBatch, Manifest, RaftStorage
-from dqlite_py.journal.raft_storage import RecentEntries
-from dqlite_py.journal.segment import LogIndex, Placement
+from dqlite_py.journal import AppendBatch, LogManifest, RaftStorage
+from dqlite_py.journal.raft_storage import EntryCache
+from dqlite_py.journal.segment import EntryLocation, LogIndex
 from dqlite_py.raft import (
     NO_LIMIT,
-    Compacted,
     ConfState,
     Entry,
     EntryKind,
+    EntryUnavailable,
     HardState,
-    Unavailable,
+    LogCompacted,
 )
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
 from tests.kit.disk import SimulatedDisk
@@ -57,7 +57,7 @@ def test_a_fresh_log_is_empty_and_knows_the_configuration(storage: RaftStorage) 
 
 def test_written_entries_are_readable_only_once_published(storage: RaftStorage) -> None:
     result = storage.write([AppendBatch(entries(1, 3))])
-    with pytest.raises(Unavailable):
+    with pytest.raises(EntryUnavailable):
         storage.term(1)
     storage.publish(result)
     assert read_all(storage) == entries(1, 3)
@@ -102,7 +102,7 @@ def test_a_replaced_tail_stays_replaced_when_the_segment_before_it_is_gone(
     append(storage, *(entry(i, 1, bytes([2]) * 3000) for i in (4, 5, 6)))
     append(storage, entry(3, 2, bytes([3]) * 3000))
     append(storage, state=HardState(2, 1, 3))
-    manifest = Manifest(1, 3, 2, ConfState((1,)))
+    manifest = LogManifest(1, 3, 2, ConfState((1,)))
     storage.publish_compact(storage.compact(manifest))()
     assert f"{1:016x}.seg" not in disk.listdir(LOG)
     disk.crash()
@@ -133,16 +133,16 @@ def test_entries_stop_before_the_size_limit_but_return_one(storage: RaftStorage)
 
 def test_positions_outside_the_log_raise_specific_errors(storage: RaftStorage) -> None:
     append(storage, *entries(1, 5), state=HardState(1, 1, 5))
-    storage.publish_compact(storage.compact(Manifest(1, 3, 1, ConfState((1, 2)))))()
+    storage.publish_compact(storage.compact(LogManifest(1, 3, 1, ConfState((1, 2)))))()
     assert (storage.first_index(), storage.last_index(), storage.term(3)) == (4, 5, 1)
     assert storage.initial_state()[1] == ConfState((1, 2))
-    with pytest.raises(Compacted):
+    with pytest.raises(LogCompacted):
         storage.term(2)
-    with pytest.raises(Compacted):
+    with pytest.raises(LogCompacted):
         storage.entries(3, 5, NO_LIMIT)
-    with pytest.raises(Unavailable):
+    with pytest.raises(EntryUnavailable):
         storage.entries(4, 7, NO_LIMIT)
-    with pytest.raises(Unavailable):
+    with pytest.raises(EntryUnavailable):
         storage.term(6)
 
 
@@ -153,7 +153,7 @@ def test_compaction_removes_whole_segments_oldest_first(
         append(storage, entry(index, 1, b"y" * 2000), state=HardState(1, 1, index - 1))
     before = disk.listdir(LOG)
     disk.trace.clear()
-    manifest = Manifest(1, 8, 1, ConfState((1,)))
+    manifest = LogManifest(1, 8, 1, ConfState((1,)))
     storage.publish_compact(storage.compact(manifest))()
     dropped = [line for line in disk.trace if line.startswith("unlink")]
     assert dropped == sorted(dropped)
@@ -166,7 +166,7 @@ def test_an_installed_snapshot_restarts_the_log_and_keeps_the_vote(
     disk: SimulatedDisk, storage: RaftStorage
 ) -> None:
     append(storage, *entries(1, 9), state=HardState(3, 2, 1))
-    manifest = Manifest(2, 100, 3, ConfState((1, 2, 3)))
+    manifest = LogManifest(2, 100, 3, ConfState((1, 2, 3)))
     storage.publish_install(storage.install(manifest))()
     assert (storage.first_index(), storage.last_index(), storage.term(100)) == (101, 100, 3)
     append(storage, *entries(101, 102, term=3))
@@ -180,7 +180,7 @@ def test_a_log_that_disagrees_with_the_manifest_is_restarted(disk: SimulatedDisk
     storage = RaftStorage.open(disk, LOG, START, SMALL)
     append(storage, *entries(1, 9), state=HardState(4, 2, 1))
     disk.crash()
-    reopened = RaftStorage.open(disk, LOG, Manifest(2, 5, 3, ConfState((1,))), SMALL)
+    reopened = RaftStorage.open(disk, LOG, LogManifest(2, 5, 3, ConfState((1,))), SMALL)
     assert (reopened.first_index(), reopened.last_index()) == (6, 5)
     assert reopened.initial_state()[0] == HardState(4, 2, 5)
 
@@ -228,7 +228,7 @@ def test_after_a_failed_sync_nothing_is_written_any_more(
         lambda: append(storage, entry(1)),
         lambda: storage.store_commit(0),
         lambda: storage.compact(START),
-        lambda: storage.install(Manifest(1, 5, 1, ConfState((1,)))),
+        lambda: storage.install(LogManifest(1, 5, 1, ConfState((1,)))),
     ):
         with pytest.raises(DiskFailed):
             change()
@@ -244,7 +244,7 @@ def test_every_failing_operation_stops_the_log(disk: SimulatedDisk, operation: s
     with pytest.raises(DiskFailed):
         for index in range(1, 20):
             append(storage, entry(index, 1, bytes([7]) * 3000), state=HardState(1, 1, index - 1))
-        storage.compact(Manifest(1, 15, 1, ConfState((1,))))
+        storage.compact(LogManifest(1, 15, 1, ConfState((1,))))
 
 
 def test_a_failed_snapshot_installation_stops_the_log(
@@ -253,7 +253,7 @@ def test_a_failed_snapshot_installation_stops_the_log(
     append(storage, *entries(1, 3))
     disk.fault = lambda found, path: OSError(5, "I/O") if found == "unlink" else None
     with pytest.raises(DiskFailed):
-        storage.install(Manifest(1, 5, 1, ConfState((1,))))
+        storage.install(LogManifest(1, 5, 1, ConfState((1,))))
     disk.fault = None
     with pytest.raises(DiskFailed):
         append(storage, entry(6))
@@ -269,18 +269,18 @@ def test_a_failing_read_stops_the_reader(disk: SimulatedDisk, storage: RaftStora
 def test_a_prepared_segment_is_used_and_a_leftover_is_reused(disk: SimulatedDisk) -> None:
     storage = RaftStorage.open(disk, LOG, START, SMALL)
     steps = 1
-    while storage.prepare():
+    while storage.prepare_spare():
         steps += 1
-    assert steps == SMALL.segment_bytes // SMALL.step_bytes
-    assert not storage.prepare() or steps > 1
+    assert steps == SMALL.segment_bytes // SMALL.zeroing_step_bytes
+    assert not storage.prepare_spare() or steps > 1
     append(storage, entry(1, 1, bytes([1]) * 4000))
     sizes = [len(data) for path, data in disk.files().items() if path.endswith(".seg")]
     assert sizes == [SMALL.first_segment_bytes, SMALL.segment_bytes]
-    storage.prepare()
+    storage.prepare_spare()
     disk.crash()
     disk.open(f"{LOG}/spare-now-9.tmp", create=True).close()
     storage = RaftStorage.open(disk, LOG, START, SMALL)
-    while storage.prepare():
+    while storage.prepare_spare():
         pass
     assert [name for name in disk.listdir(LOG) if name.endswith(".tmp")] == ["spare-ahead-2.tmp"]
 
@@ -288,14 +288,14 @@ def test_a_prepared_segment_is_used_and_a_leftover_is_reused(disk: SimulatedDisk
 def test_the_tail_is_bounded_by_entries_and_by_bytes(storage: RaftStorage) -> None:
     for index in range(1, 11):
         append(storage, entry(index, 1, bytes(100)))
-    assert storage.tail_start(10, 4, 1 << 20) == 6
-    assert storage.tail_start(10, 100, 1 << 20) == 0
-    assert 7 <= storage.tail_start(10, 100, 350) <= 8
-    assert storage.tail_start(10, 100, 0) == 10
+    assert storage.retained_tail_start(10, 4, 1 << 20) == 6
+    assert storage.retained_tail_start(10, 100, 1 << 20) == 0
+    assert 7 <= storage.retained_tail_start(10, 100, 350) <= 8
+    assert storage.retained_tail_start(10, 100, 0) == 10
 
 
 def test_the_memory_of_recent_entries_is_bounded() -> None:
-    recent = RecentEntries(10_000)
+    recent = EntryCache(10_000)
     for index in range(1, 200):
         recent.add([entry(index, 1, bytes(500))])
     held = [index for index in range(1, 200) if recent.get(index)]
@@ -314,7 +314,7 @@ def test_many_entries_cost_little_memory() -> None:
     tracemalloc.start()
     try:
         for number in range(1, count + 1):
-            index.place(1, Placement(number, 1, 8 * number, 40))
+            index.add_entry(1, EntryLocation(number, 1, 8 * number, 40))
         held_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -10,14 +10,14 @@ from zlib import crc32
 import pytest
 
 from dqlite_py.errors import CorruptFile, Fatal, NewerFormat
-from dqlite_py.journal import DataDir, Identity, Manifest, RaftStorage, token_file
+from dqlite_py.journal import DataDir, LogManifest, MemberIdentity, RaftStorage, token_file
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import _check
+from dqlite_py.journal.datadir import _document_checksum
 from dqlite_py.raft import ConfState
 from tests.kit.disk import SimulatedDisk
 
-START = Manifest(3, 70, 4, ConfState((1, 2), (1,), (5,)), b"catalogue")
+START = LogManifest(3, 70, 4, ConfState((1, 2), (1,), (5,)), b"catalogue")
 
 
 def member() -> SimulatedDisk:
@@ -27,9 +27,9 @@ def member() -> SimulatedDisk:
     directory.store_token("open-sesame")
     manifests.store(disk, "/d", START)
     disk.mkdir(directory.generation_path(3))
-    base.store(disk, directory.base_path(3, "etcd"), base.BaseIndex(70, 66))
+    base.store(disk, directory.base_index_path(3, "etcd"), base.BaseIndex(70, 66))
     RaftStorage.open(disk, directory.raft_path, START).close()
-    directory.store_identity(Identity(0x1234, 0xABCDEF, "näme"))
+    directory.store_identity(MemberIdentity(0x1234, 0xABCDEF, "näme"))
     directory.close()
     return disk
 
@@ -102,7 +102,7 @@ def newer_segment(data: bytes) -> bytes:
 def newer_identity(data: bytes) -> bytes:
     document = json.loads(data)
     document |= {"format": 2, "something": "new"}
-    document["check"] = _check(document)
+    document["check"] = _document_checksum(document)
     return json.dumps(document, indent=2, sort_keys=True).encode() + b"\n"
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.journal import AppendBatch, Manifest, RaftStorage
+from dqlite_py.journal import AppendBatch, LogManifest, RaftStorage
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
 from dqlite_py.seams import replace_file
 from dqlite_py.system.disk import OsDisk, OsFile
@@ -21,7 +21,7 @@ def test_a_log_survives_restarts_rolls_and_compaction(tmp_path: Path) -> None:
     for _ in range(4):
         storage = RaftStorage.open(OsDisk(), path, manifest, SMALL)
         assert read_all(storage) == tuple(written[manifest.index :])
-        while storage.prepare():
+        while storage.prepare_spare():
             pass
         for _ in range(20):
             index = len(written) + 1
@@ -29,7 +29,7 @@ def test_a_log_survives_restarts_rolls_and_compaction(tmp_path: Path) -> None:
             written.append(entry)
             result = storage.write([AppendBatch((entry,), HardState(1, 1, index - 1))])
             storage.publish(result)
-        manifest = Manifest(1, len(written) - 5, 1, ConfState((1,)))
+        manifest = LogManifest(1, len(written) - 5, 1, ConfState((1,)))
         storage.publish_compact(storage.compact(manifest))()
         assert read_all(storage) == tuple(written[-5:])
         storage.close()
@@ -52,12 +52,12 @@ def test_dropping_segments_does_not_block_on_closing_their_files(
         close(file)
 
     monkeypatch.setattr(OsFile, "close", noted_close)
-    compaction = storage.compact(Manifest(1, 18, 1, ConfState((1,))))
+    compaction = storage.compact(LogManifest(1, 18, 1, ConfState((1,))))
     closed.clear()
     rest = storage.publish_compact(compaction)
     assert not closed
     rest()
-    assert len(closed) == len(compaction.dropped) > 0
+    assert len(closed) == len(compaction.dropped_sequences) > 0
     storage.close()
 
 

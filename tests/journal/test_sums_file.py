@@ -9,7 +9,7 @@ from array import array
 import pytest
 
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.sums_file import SumsFile
+from dqlite_py.journal.sums_file import ChecksumFile
 from tests.kit.disk import PowerCut, SimulatedDisk
 
 PATH = "/db/one.sums"
@@ -38,11 +38,11 @@ def change(rng: random.Random, sums: array[int]) -> set[int]:
 @pytest.mark.parametrize("seed", range(12))
 def test_stored_checksums_are_loaded(seed: int) -> None:
     rng, disk, sums = random.Random(seed), disk_of(seed), array("I")
-    file = SumsFile(disk, PATH)
+    file = ChecksumFile(disk, PATH)
     for index in range(1, 80):
         file.store(BaseIndex(index, index), sums, change(rng, sums))
         if rng.random() < 0.3:
-            file = SumsFile(disk, PATH)
+            file = ChecksumFile(disk, PATH)
             assert file.load(BaseIndex(index, index)) == sums
     assert len(disk.read(PATH)) < 8 * len(sums) + (80 << 10), "outdated sums are left behind"
 
@@ -50,7 +50,7 @@ def test_stored_checksums_are_loaded(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(40))
 def test_a_power_cut_leaves_the_last_state_or_the_one_before(seed: int) -> None:
     rng, disk, sums = random.Random(seed), disk_of(seed), array("I")
-    file, stored = SumsFile(disk, PATH), 0
+    file, stored = ChecksumFile(disk, PATH), 0
     file.store(BaseIndex(0, 0), sums, ())
     for index in range(1, 12):
         before = array("I", sums)
@@ -62,9 +62,9 @@ def test_a_power_cut_leaves_the_last_state_or_the_one_before(seed: int) -> None:
             continue
         except PowerCut:
             disk.crash()
-        file = SumsFile(disk, PATH)
+        file = ChecksumFile(disk, PATH)
         found = file.load(BaseIndex(stored, stored))
-        assert not file.damage, "a power cut is taken for damage"
+        assert not file.repair_action, "a power cut is taken for damage"
         assert found in (before, sums)
         sums = found
 
@@ -81,7 +81,7 @@ def put(disk: SimulatedDisk, path: str, data: bytes) -> None:
 def test_any_changed_byte_in_one_of_the_two_files_loses_nothing(damaged_path: str) -> None:
     """Both files are repaired immediately, so the next damage may be in the other file."""
     rng, disk, sums = random.Random(1), disk_of(1), array("I")
-    file = SumsFile(disk, PATH)
+    file = ChecksumFile(disk, PATH)
     for index in (1, 2, 3, 3):  # the last has the same base, as after computing missing checksums
         file.store(BaseIndex(index, index), sums, change(rng, sums))
     whole = disk.read(PATH)
@@ -90,34 +90,34 @@ def test_any_changed_byte_in_one_of_the_two_files_loses_nothing(damaged_path: st
         damaged = bytearray(whole)
         damaged[offset] ^= 1 << rng.randrange(8)
         put(disk, damaged_path, bytes(damaged))
-        file = SumsFile(disk, PATH)
+        file = ChecksumFile(disk, PATH)
         assert file.load(BaseIndex(3, 3)) == sums, offset
-        assert bool(file.damage) == (damaged_path == PATH)
+        assert bool(file.repair_action) == (damaged_path == PATH)
         assert disk.read(PATH) == disk.read(COPY) == whole
     file.store(BaseIndex(4, 4), sums, change(rng, sums))
-    assert SumsFile(disk, PATH).load(BaseIndex(4, 4)) == sums
+    assert ChecksumFile(disk, PATH).load(BaseIndex(4, 4)) == sums
     assert disk.read(PATH) == disk.read(COPY)
 
 
 def test_a_full_disk_does_not_prevent_loading_valid_checksums() -> None:
     rng, disk, sums = random.Random(1), disk_of(1), array("I")
-    SumsFile(disk, PATH).store(BaseIndex(1, 1), sums, change(rng, sums))
+    ChecksumFile(disk, PATH).store(BaseIndex(1, 1), sums, change(rng, sums))
     put(disk, PATH, b"DQPS")
     disk.fault = lambda operation, path: (
         OSError(errno.ENOSPC, "no space left on device", path) if operation == "pwrite" else None
     )
-    file = SumsFile(disk, PATH)
+    file = ChecksumFile(disk, PATH)
     assert file.load(BaseIndex(1, 1)) == sums
     assert disk.read(PATH) == b"DQPS"
     disk.fault = None
     file.store(BaseIndex(2, 2), sums, change(rng, sums))
     assert disk.read(PATH) == disk.read(COPY)
-    assert SumsFile(disk, PATH).load(BaseIndex(2, 2)) == sums
+    assert ChecksumFile(disk, PATH).load(BaseIndex(2, 2)) == sums
 
 
 def test_any_changed_byte_in_both_files_is_detected() -> None:
     rng, disk, sums = random.Random(1), disk_of(1), array("I")
-    file = SumsFile(disk, PATH)
+    file = ChecksumFile(disk, PATH)
     for index in range(1, 4):
         file.store(BaseIndex(index, index), sums, change(rng, sums))
     whole = disk.read(PATH)
@@ -126,31 +126,31 @@ def test_any_changed_byte_in_both_files_is_detected() -> None:
         damaged[offset] ^= 1 << rng.randrange(8)
         put(disk, PATH, bytes(damaged))
         put(disk, COPY, bytes(damaged))
-        file = SumsFile(disk, PATH)
+        file = ChecksumFile(disk, PATH)
         assert file.load(BaseIndex(3, 3)) is None, offset
-        assert file.damage == "made anew from the pages as they are"
+        assert file.repair_action == "made anew from the pages as they are"
 
 
 def test_checksums_of_an_older_state_are_ignored() -> None:
     """This happens when a version without checksums has written the database since."""
     disk, sums = disk_of(1), array("I", [1, 2, 3])
-    SumsFile(disk, PATH).store(BaseIndex(7, 5), sums, ())
-    assert SumsFile(disk, PATH).load(BaseIndex(9, 5)) == sums, "nothing has changed since"
-    file = SumsFile(disk, PATH)
+    ChecksumFile(disk, PATH).store(BaseIndex(7, 5), sums, ())
+    assert ChecksumFile(disk, PATH).load(BaseIndex(9, 5)) == sums, "nothing has changed since"
+    file = ChecksumFile(disk, PATH)
     assert file.load(BaseIndex(9, 8)) is None
-    assert not file.damage
-    assert SumsFile(disk, "/db/none.sums").load(BaseIndex(1, 1)) is None
+    assert not file.repair_action
+    assert ChecksumFile(disk, "/db/none.sums").load(BaseIndex(1, 1)) is None
 
 
 def test_the_entry_metadata_is_stored_with_its_base() -> None:
     disk, sums = disk_of(1), array("I", [1, 2, 3])
-    file = SumsFile(disk, PATH)
+    file = ChecksumFile(disk, PATH)
     file.store(BaseIndex(7, 5, b"five"), sums, ())
     file.store(BaseIndex(9, 8, b"eight"), sums, (2,))
     for base, note in ((BaseIndex(7, 5), b"five"), (BaseIndex(9, 8), b"eight")):
-        found = SumsFile(disk, PATH)
+        found = ChecksumFile(disk, PATH)
         assert found.load(base) == sums
-        assert found.note == note
-    older = SumsFile(disk, PATH)  # a version without entry metadata has written since
+        assert found.entry_metadata == note
+    older = ChecksumFile(disk, PATH)  # a version without entry metadata has written since
     older.load(BaseIndex(12, 11))
-    assert older.note == b""
+    assert older.entry_metadata == b""

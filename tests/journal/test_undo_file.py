@@ -25,7 +25,7 @@ def disk() -> SimulatedDisk:
 
 
 def found(disk: SimulatedDisk, base: int) -> dict[int, bytes]:
-    return dict(UndoFile(disk, PATH, PAGE).images(base))
+    return dict(UndoFile(disk, PATH, PAGE).saved_pages(base))
 
 
 def test_pages_survive_a_power_cut_and_are_valid_only_for_their_base() -> None:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dqlite_py.cluster.admission import Promoter
+from dqlite_py.cluster.admission import LearnerPromoter
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.watch.hub import WatchHub
 
@@ -28,10 +28,10 @@ def altered(alteration: str, command: Sequence[str]) -> list[str]:
 
 
 def _leave_learners() -> None:
-    async def promote_nobody(_: Promoter) -> None:
+    async def promote_nobody(_: LearnerPromoter) -> None:
         return None
 
-    Promoter.promote_ready = promote_nobody  # type: ignore[method-assign]
+    LearnerPromoter.promote_ready_learners = promote_nobody  # type: ignore[method-assign]
 
 
 def _hold_few_watchers() -> None:
@@ -39,18 +39,18 @@ def _hold_few_watchers() -> None:
 
     def narrow(self: WatchHub, *arguments: Any, **more: Any) -> None:
         begin(self, *arguments, **more)
-        self.most_watchers_bytes = WATCHERS_BYTES
+        self.max_watchers_bytes = WATCHERS_BYTES
 
     WatchHub.__init__ = narrow  # type: ignore[method-assign]
 
 
 def _give_up_joins_soon() -> None:
-    begin: Any = Promoter.__init__
+    begin: Any = LearnerPromoter.__init__
 
-    def impatient(self: Promoter, *arguments: Any, **more: Any) -> None:
-        begin(self, *arguments, given_up_after_s=GIVEN_UP_AFTER_S, **more)
+    def impatient(self: LearnerPromoter, *arguments: Any, **more: Any) -> None:
+        begin(self, *arguments, abandoned_after_s=GIVEN_UP_AFTER_S, **more)
 
-    Promoter.__init__ = impatient  # type: ignore[method-assign]
+    LearnerPromoter.__init__ = impatient  # type: ignore[method-assign]
 
 
 def _die_replacing() -> None:

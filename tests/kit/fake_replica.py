@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.replica.contract import LeadershipListener, Member, Session, Status
+from dqlite_py.replica.contract import LeadershipListener, Member, ReplicaStatus, SqlConnection
 
 
 class FakeReplica:
@@ -30,8 +30,8 @@ class FakeReplica:
             Member(11, "a", ("http://127.0.0.1:2380",), ("http://127.0.0.1:2379",), False)
         ]
 
-    def status(self) -> Status:
-        return Status(
+    def status(self) -> ReplicaStatus:
+        return ReplicaStatus(
             member_id=self.member_id,
             cluster_id=self.cluster_id,
             leader_id=self.leader_id,
@@ -50,18 +50,18 @@ class FakeReplica:
     def write(self, command: Any) -> Awaitable[Any]:
         raise NotImplementedError(command)
 
-    async def barrier(self) -> None:
+    async def read_barrier(self) -> None:
         self.calls.append(("barrier",))
         if self.barrier_error is not None:
             raise self.barrier_error
 
-    async def read(self, query: Callable[[Session], Any]) -> Any:
+    async def read(self, query: Callable[[SqlConnection], Any]) -> Any:
         return query(self.session)
 
-    def read_now(self, query: Callable[[Session], Any]) -> Any:
+    def read_inline(self, query: Callable[[SqlConnection], Any]) -> Any:
         return query(self.session)
 
-    async def read_gated(self, query: Callable[[Session], Any]) -> Any:
+    async def read_committed(self, query: Callable[[SqlConnection], Any]) -> Any:
         return query(self.session)
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:

@@ -21,7 +21,7 @@ from typing import Any
 import apsw
 import grpc
 
-from dqlite_py.api.status import status_of
+from dqlite_py.api.status import grpc_status_of
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound, DqliteError
 from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.sql import values
@@ -175,13 +175,13 @@ class FakeSql:
             try:
                 return database.execute(request)
             except StatementError as error:
-                return sql_pb2.ExecuteResponse(error=values.statement_error(error))
+                return sql_pb2.ExecuteResponse(error=values.encode_error(error))
             except DqliteError as error:
                 return self._refuse(error, context)
 
     def _refuse(self, error: DqliteError, context: grpc.ServicerContext) -> Any:
         """End the call as the real server does."""
-        code, text = status_of(error)
+        code, text = grpc_status_of(error)
         context.abort(grpc.StatusCode[code.name], text)
 
     def _query(
@@ -338,7 +338,7 @@ def _answer(
         else:
             response.result.CopyFrom(database.step(request))
     except StatementError as error:
-        response.error.CopyFrom(values.statement_error(error))
+        response.error.CopyFrom(values.encode_error(error))
         if request.HasField("commit"):
             database.rollback()
     response.open = database.open

@@ -16,9 +16,9 @@ import apsw
 
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sql import keys, values
-from dqlite_py.sql.machine import RESULT_BYTES_MAX, Asked, SqlMachine
-from dqlite_py.sqlite.restore import UPLOAD, Image
-from dqlite_py.sqlite.statements import Row, StatementError, Statements
+from dqlite_py.sql.machine import MAX_RESULT_BYTES, SqlCommand, SqlMachine
+from dqlite_py.sqlite.restore import UPLOAD_FILE, RestoreImage
+from dqlite_py.sqlite.statements import Row, StatementError, StatementRunner
 from tests.kit.scratch import scratch_files
 
 PIECE_ROWS = 50
@@ -34,7 +34,7 @@ class FakeDatabase:
         self._moment = threading.Lock()  # no commit happens between a snapshot and its version
         self._readers: SimpleQueue[apsw.Connection] = SimpleQueue()
         self._machine = SqlMachine(0)
-        self._machine.placed([], self.entry, own=True)
+        self._machine.on_results([], self.entry, own=True)
         self._session = self._connect()
         self._session.execute("PRAGMA journal_mode = WAL")
         self._session.set_wal_hook(self._committed)
@@ -57,18 +57,18 @@ class FakeDatabase:
         """Run a request wholly or not. Raises StatementError, InvalidKey or KeyForgotten."""
         self.begin()
         try:
-            outcome = self._machine.execute(self._session, Asked(request))
+            outcome = self._machine.execute(self._session, SqlCommand(request))
             self.commit()
         finally:
             self.rollback()
-        self._machine.placed([outcome], self.entry, own=True)
+        self._machine.on_results([outcome], self.entry, own=True)
         return outcome.response
 
     def begin(self, asked: sql_pb2.TransactRequest.Begin | None = None) -> None:
         self._session.execute("BEGIN IMMEDIATE")
         if asked is not None:
-            state = values.writing_state(asked, 2 * self.entry)
-            Statements(self._session, is_late=bool, result_bytes_max=0, state=state)
+            state = values.decode_write_connection_state(asked, 2 * self.entry)
+            StatementRunner(self._session, is_late=bool, max_result_bytes=0, state=state)
 
     @property
     def open(self) -> bool:
@@ -86,31 +86,35 @@ class FakeDatabase:
 
     def is_known(self, key: str) -> bool:
         """Tell whether a transaction with this key has been committed."""
-        return keys.find(self._session, key, b"") is not None
+        return keys.find_record(self._session, key, b"") is not None
 
     def remember(self, key: str) -> None:
         """Write down that the open transaction is committed under this key."""
-        keys.store(self._session, key, self.entry, b"", b"")
+        keys.store_record(self._session, key, self.entry, b"", b"")
 
     def step(self, request: sql_pb2.TransactRequest) -> sql_pb2.Result:
         """Run a statement, or write to a blob, in the open transaction. Raises StatementError."""
-        statements = Statements(
+        statements = StatementRunner(
             self._session,
             is_late=bool,
-            result_bytes_max=RESULT_BYTES_MAX,
+            max_result_bytes=MAX_RESULT_BYTES,
             savepoints=True,
-            state=values.state(request.connection) if request.HasField("connection") else None,
+            state=values.decode_connection_state(request.connection)
+            if request.HasField("connection")
+            else None,
         )
         if request.HasField("write_blob"):
             blob = request.write_blob
             statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
             return sql_pb2.Result(rows_affected=1)
         statement = request.execute
-        return values.result(statements.run(statement.sql, values.parameters(statement)))
+        return values.encode_result(
+            statements.run(statement.sql, values.decode_parameters(statement))
+        )
 
     def end(self) -> None:
         """Raise StatementError if a foreign key was left for later."""
-        Statements(self._session, is_late=bool, result_bytes_max=0).end()
+        StatementRunner(self._session, is_late=bool, max_result_bytes=0).end()
 
     def query(self, request: sql_pb2.QueryRequest) -> list[sql_pb2.QueryResponse]:
         """Return the rows of a statement that reads, all of one moment, in pieces."""
@@ -125,7 +129,7 @@ class FakeDatabase:
         try:
             found = _rows(session, request.statement, request.connection)
         except StatementError as error:
-            found = [sql_pb2.QueryResponse(error=values.statement_error(error))]
+            found = [sql_pb2.QueryResponse(error=values.encode_error(error))]
         session.execute("ROLLBACK")
         self._readers.put(session)
         found[0].version = version
@@ -142,20 +146,20 @@ class FakeDatabase:
     def restore(self, content: bytes, key: str) -> sql_pb2.RestoreResponse:
         """Replace the database with a file, unless that was done under this key."""
         files = scratch_files()
-        files.create(UPLOAD).pwrite(content, 0)
-        image = Image(files, is_over=bool)
+        files.create(UPLOAD_FILE).pwrite(content, 0)
+        image = RestoreImage(files, is_over=bool)
         with self.writer:
             try:
                 if not self.is_known(key):
                     image.prepare(self._session.pragma("page_size"))
-                    image.take_over_state(self._session)
+                    image.copy_server_tables(self._session)
                     with closing(apsw.Connection(":memory:")) as source:
-                        source.deserialize("main", b"".join(image.pages(1 << 20)))
+                        source.deserialize("main", b"".join(image.read_chunks(1 << 20)))
                         with self._session.backup("main", source, "main") as backup:
                             backup.step()
                     self.remember(key)
             except StatementError as error:
-                return sql_pb2.RestoreResponse(error=values.statement_error(error))
+                return sql_pb2.RestoreResponse(error=values.encode_error(error))
         return sql_pb2.RestoreResponse(version=self.version)
 
     def close(self) -> None:
@@ -174,10 +178,10 @@ def _rows(
         for row in rows:
             if len(pieces[-1].rows) == PIECE_ROWS:
                 pieces.append(sql_pb2.QueryResponse())
-            values.put_row(pieces[-1].rows.add(), row)
+            values.encode_row_into(pieces[-1].rows.add(), row)
 
-    state = values.state(connection)
-    statements = Statements(session, is_late=bool, result_bytes_max=1 << 30, state=state)
-    result = statements.run(statement.sql, values.parameters(statement), take)
-    pieces[0].columns.extend(values.columns(result.columns))
+    state = values.decode_connection_state(connection)
+    statements = StatementRunner(session, is_late=bool, max_result_bytes=1 << 30, state=state)
+    result = statements.run(statement.sql, values.decode_parameters(statement), take)
+    pieces[0].columns.extend(values.encode_columns(result.columns))
     return pieces

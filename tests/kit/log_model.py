@@ -6,23 +6,23 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
-from dqlite_py.journal import AppendBatch, Manifest, RaftStorage, StorageLimits, manifest
+from dqlite_py.journal import AppendBatch, LogManifest, LogStorageLimits, RaftStorage, manifest
 from dqlite_py.raft import NO_LIMIT, ConfState, Entry, EntryKind, HardState
 from tests.kit.disk import SimulatedDisk
 
 DIRECTORY = "/data"
 LOG = "/data/raft"
-SMALL = StorageLimits(
-    segment_bytes=12288, first_segment_bytes=4096, step_bytes=4096, cache_bytes=2000
+SMALL = LogStorageLimits(
+    segment_bytes=12288, first_segment_bytes=4096, zeroing_step_bytes=4096, cache_bytes=2000
 )
-START = Manifest(1, 0, 0, ConfState((1,)))
+START = LogManifest(1, 0, 0, ConfState((1,)))
 
 
 @dataclass(frozen=True)
 class Expected:
     """What the log must hold; ``commit_least`` is the highest commit index made durable."""
 
-    manifest: Manifest = START
+    manifest: LogManifest = START
     entries: tuple[Entry, ...] = ()
     term: int = 0
     vote: int = 0
@@ -124,7 +124,7 @@ class DrivenLog:
         """Replace everything by a received snapshot at ``index``, as the node does."""
         model = self.before
         generation = model.manifest.generation + 1
-        new = Manifest(generation, index, term, ConfState((1, 2)), b"catalogue")
+        new = LogManifest(generation, index, term, ConfState((1, 2)), b"catalogue")
         after = replace(model, manifest=new, entries=(), commit=index, commit_least=index)
 
         def action() -> None:
@@ -134,7 +134,7 @@ class DrivenLog:
         self._do(after, action)
 
     def prepare(self) -> None:
-        self._do(self.before, lambda: self.storage.prepare() and None)
+        self._do(self.before, lambda: self.storage.prepare_spare() and None)
 
     def close_and_reopen(self) -> None:
         """Stop cleanly and start again; nothing may be missing, the commit index included."""
@@ -170,7 +170,7 @@ class DrivenLog:
         )
 
 
-def _shape(start: Manifest, entries: tuple[Entry, ...]) -> str:
+def _shape(start: LogManifest, entries: tuple[Entry, ...]) -> str:
     return f"{start.index}/{start.term} " + " ".join(f"{e.index}/{e.term}" for e in entries)
 
 

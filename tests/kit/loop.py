@@ -165,7 +165,7 @@ def quick_jobs(rng: random.Random, name: str) -> float:
 
 
 class SimWorkers:
-    """One node's worker threads on a virtual loop, as ``seams.Workers``.
+    """One node's worker threads on a virtual loop, as ``seams.WorkerFactory``.
 
     Each job runs at once, on the event loop, at a virtual time chosen from the seed; jobs of one
     worker run in order, those of several interleave. ``stop`` is the node's death: no queued job
@@ -187,11 +187,11 @@ class SimWorkers:
         self.trace = trace
         self.stopped = False
 
-    def serial(self, name: str) -> SimWorker:
+    def create_worker(self, name: str) -> SimWorker:
         self._made += 1
         return SimWorker(self, self._loop, name, random.Random(f"{self._seed}/{self._made}/{name}"))
 
-    def notify(self, callback: Callable[[], None]) -> None:
+    def call_on_loop(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(self._call_unless_stopped, callback)
 
     def stop(self) -> None:
@@ -221,7 +221,7 @@ class SimWorker:
             self._schedule()
         return future
 
-    def run_short(self, job: Callable[[], T]) -> asyncio.Future[T]:
+    def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
         """Run ``job`` on the spot in half of the cases in which a thread's owner would."""
         on_the_spot = not self._jobs and self._rng.random() < 0.5
         if not on_the_spot:

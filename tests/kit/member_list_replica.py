@@ -37,7 +37,7 @@ class MemberListReplica:
     def members(self) -> list[Member]:
         return sorted(self.records, key=lambda one: one.id)
 
-    async def barrier(self) -> None:
+    async def read_barrier(self) -> None:
         self.barriers += 1
 
     def register_call(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
@@ -64,7 +64,7 @@ class MemberListReplica:
         self.removed.append(member_id)
         self.records = [one for one in self.records if one.id != member_id]
 
-    def members_before(self, _version: int) -> list[Member]:
+    def members_older_than(self, _version: int) -> list[Member]:
         return self.older
 
     async def add_member(

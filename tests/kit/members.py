@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from dqlite_py.peers.contract import (
-    SPOKEN,
-    CallAnswer,
+    SUPPORTED_VERSIONS,
+    PeerCallResult,
     PeerIdentity,
     TransportLimits,
-    Versions,
+    VersionRange,
 )
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft.messages import Message, MessageKind
@@ -44,17 +44,17 @@ class RecordingHandler:
         self.removed: set[int] = set()
         self.told_removed: list[int] = []
         self.errors: list[BaseException] = []
-        self.answer: Callable[[int, str, bytes], CallAnswer] = lambda _, method, payload: (
+        self.answer: Callable[[int, str, bytes], PeerCallResult] = lambda _, method, payload: (
             method.encode() + payload
         )
 
     def on_message(self, message: Message) -> None:
         self.messages.append(message)
 
-    def on_pause(self) -> None:
+    def on_input_drained(self) -> None:
         """Nothing waits for it here."""
 
-    def on_call(self, from_id: int, method: str, payload: bytes) -> CallAnswer:
+    def on_call(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         return self.answer(from_id, method, payload)
 
     def on_unreachable(self, member_id: int) -> None:
@@ -69,7 +69,7 @@ class RecordingHandler:
     def is_removed(self, member_id: int) -> bool:
         return member_id in self.removed
 
-    def on_told_removed(self, member_id: int) -> None:
+    def on_removed_from_cluster(self, member_id: int) -> None:
         self.told_removed.append(member_id)
 
     def on_rejected(self, address: str, reason: str) -> None:
@@ -93,7 +93,7 @@ class SimMember:
         limits: TransportLimits | None = None,
         life: int = 0,
         at: str = "",
-        versions: Versions = SPOKEN,
+        versions: VersionRange = SUPPORTED_VERSIONS,
         former_clusters: frozenset[int] = frozenset(),
         former_secret: bytes = b"",
     ) -> None:
@@ -109,8 +109,8 @@ class SimMember:
                 f"1.{member_id}",
                 (f"http://{at}",),
                 versions,
-                sqlite=f"3.{member_id}",
-                former_clusters=former_clusters,
+                sqlite_version=f"3.{member_id}",
+                former_cluster_ids=former_clusters,
             ),
             secret,
             SimClock(network.loop),
@@ -119,11 +119,11 @@ class SimMember:
             self.handler,
             listen_addresses=[at],
         )
-        self.transport.accept_too(former_secret)
+        self.transport.accept_former_secret(former_secret)
         self.transport.set_peers({peer: [f"http://{address(peer)}"] for peer in peers})
 
     async def until_connected(self, peers: int = 1) -> None:
-        await until(lambda: len(self.transport.connected()) >= peers)
+        await until(lambda: len(self.transport.connected_peers()) >= peers)
 
 
 async def until(condition: Callable[[], Any]) -> None:

@@ -5,30 +5,30 @@ from __future__ import annotations
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
-from dqlite_py.replica.assembly import Parts
+from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.catalog import Catalog
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.hosted import HostedDatabase
 from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.peer_port import PeerPort
-from dqlite_py.replica.pipeline import Pipeline
-from dqlite_py.replica.snapshot_receiver import SnapshotSink
-from dqlite_py.replica.snapshots import SnapshotSource
+from dqlite_py.replica.peer_port import PeerEventHandler
+from dqlite_py.replica.pipeline import WritePipeline
+from dqlite_py.replica.snapshot_receiver import SnapshotReceiver
+from dqlite_py.replica.snapshots import SnapshotSender
 
 
 class Probe:
     """A replica whose parts can be looked at, and some of them replaced, while it runs."""
 
-    parts: Parts
+    parts: ReplicaComponents
 
     # --- the log ----------------------------------------------------------------------------
     @property
     def raw(self) -> RawNode:
         """The Raft core."""
-        return self.parts.raw
+        return self.parts.raft
 
     @property
-    def driver(self) -> Driver:
+    def driver(self) -> RaftDriver:
         """What drives the core."""
         return self.parts.driver
 
@@ -40,12 +40,12 @@ class Probe:
     @property
     def last_index(self) -> int:
         """The last entry that the core knows."""
-        return self.parts.raw.last_index
+        return self.parts.raft.last_index
 
     @property
     def commit_index(self) -> int:
         """The last entry that the core knows to be committed."""
-        return self.parts.raw.commit
+        return self.parts.raft.commit
 
     @property
     def first_index(self) -> int:
@@ -55,11 +55,11 @@ class Probe:
     @property
     def trims(self) -> int:
         """How often the log's beginning was dropped."""
-        return self.parts.changes.trims
+        return self.parts.state_changes.trim_count
 
     def match_of(self, number: int) -> int:
         """Return the last entry that member ``number`` has acknowledged to this leader."""
-        return self.parts.raw.progress[number].match
+        return self.parts.raft.progress[number].match
 
     # --- databases --------------------------------------------------------------------------
     @property
@@ -74,27 +74,27 @@ class Probe:
 
     def database(self, name: str) -> HostedDatabase | None:
         """Return the database of this name, if there is one."""
-        return self.parts.databases.named(name)
+        return self.parts.databases.find_by_name(name)
 
     @property
     def dropped(self) -> list[HostedDatabase]:
         """Databases that are dropped and not closed yet."""
-        return self.parts.databases._leaving
+        return self.parts.databases._dropped
 
     @property
     def has_replayed(self) -> bool:
         """Whether all that was committed at its start is in place, so that SQL may run."""
-        return self.parts.changes.replayed
+        return self.parts.state_changes.has_replayed
 
     @property
     def has_room(self) -> bool:
         """Whether the virtual WALs are below the hard limit."""
-        return self.parts.databases.room.is_set()
+        return self.parts.databases.wal_capacity.is_set()
 
     @property
     def checkpoints(self) -> int:
         """How many checkpoints were completed."""
-        return self.parts.checkpointer.completed
+        return self.parts.checkpointer.completed_count
 
     @property
     def wal_bytes(self) -> int:
@@ -112,27 +112,27 @@ class Probe:
         return self.parts.leadership
 
     @property
-    def pipeline(self) -> Pipeline:
+    def pipeline(self) -> WritePipeline:
         """What writes to the primary database on a leader."""
-        pipeline = self.parts.leadership.pipeline
+        pipeline = self.parts.leadership.primary_pipeline
         assert pipeline is not None
         return pipeline
 
     # --- snapshots --------------------------------------------------------------------------
     @property
-    def snapshots(self) -> SnapshotSource:
+    def snapshots(self) -> SnapshotSender:
         """Makes and sends snapshots."""
-        return self.parts.snapshots
+        return self.parts.snapshot_sender
 
     @property
-    def sink(self) -> SnapshotSink:
+    def sink(self) -> SnapshotReceiver:
         """Receives snapshots."""
-        return self.parts.sink
+        return self.parts.snapshot_receiver
 
     @property
     def snapshots_received(self) -> int:
         """How many have come here and were whole."""
-        return self.parts.sink.received
+        return self.parts.snapshot_receiver.received_count
 
     def want_snapshot(self) -> None:
         """Have one staged, as a core does for a member that is too far behind."""
@@ -142,17 +142,17 @@ class Probe:
     @property
     def is_removed(self) -> bool:
         """Whether it knows that it was removed from the cluster."""
-        return self.parts.changes.removed_here.is_set()
+        return self.parts.state_changes.self_removed.is_set()
 
     @property
     def catalog(self) -> Catalog:
         """Members and databases as applied here."""
-        return self.parts.history.latest.catalog
+        return self.parts.catalog_history.latest.catalog
 
     @property
-    def peers(self) -> PeerPort:
+    def peers(self) -> PeerEventHandler:
         """Takes what other members send."""
-        return self.parts.peers
+        return self.parts.peer_events
 
     @property
     def transport(self) -> PeerTransport:

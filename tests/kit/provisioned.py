@@ -17,7 +17,7 @@ import grpc
 
 from dqlite_py.cli import provision
 from dqlite_py.cli.main import main
-from dqlite_py.cluster.ca_rotation import STEPS
+from dqlite_py.cluster.ca_rotation import ROTATION_STEPS
 from dqlite_py.cluster.certificates import write_certificates
 from dqlite_py.pb import rpc_pb2
 from jepsen.client import Refused
@@ -153,7 +153,7 @@ def install(cluster: Sequence[Machine], *, derived: bool = False) -> None:
 
 
 def rotate(cluster: Sequence[Machine]) -> None:
-    for step in STEPS:
+    for step in ROTATION_STEPS:
         for machine in cluster:
             machine.step(step)
 

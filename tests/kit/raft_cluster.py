@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable
 from dqlite_py.raft import (
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,
-    Config,
     ConfState,
     Entry,
     EntryKind,
@@ -22,6 +21,7 @@ from dqlite_py.raft import (
     PeerNotFound,
     ProposalDropped,
     RawNode,
+    RawNodeConfig,
     ReadState,
     Role,
     Snapshot,
@@ -84,14 +84,14 @@ class Cluster:
 
     def start(self, member: int, storage: MemoryStorage) -> RawNode:
         """Start, or after a crash restart, a member from what its storage holds."""
-        config = Config(
+        config = RawNodeConfig(
             id=member,
             storage=storage,
             random=random.Random(member),
             election_tick=ELECTION_TICK,
             applied=storage.first_index() - 1,
             async_storage_writes=True,
-            stands_in=member == self.stand_in,
+            is_witness=member == self.stand_in,
             **{"trace": self.events.append, **self.settings},  # type: ignore[arg-type]
         )
         self.storages[member] = storage

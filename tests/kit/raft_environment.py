@@ -16,7 +16,6 @@ from dqlite_py.raft import (
     ConfChangeSingle,
     ConfChangeTransition,
     ConfChangeV2,
-    Config,
     ConfState,
     Entry,
     EntryKind,
@@ -26,6 +25,7 @@ from dqlite_py.raft import (
     PeerNotFound,
     ProposalDropped,
     RawNode,
+    RawNodeConfig,
     ReadOnlyMode,
     Role,
     Snapshot,
@@ -129,7 +129,7 @@ class Environment:
         storage = HistoryStorage(first)
         is_async = directive.flag("async-storage-writes")
         lease = directive.one("read-only") == "lease-based"
-        config = Config(
+        config = RawNodeConfig(
             id=member_id,
             storage=storage,
             random=random.Random(member_id),

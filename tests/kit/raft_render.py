@@ -293,9 +293,11 @@ _LINES = {
 
 def event(e: TraceEvent) -> tuple[str, str]:
     """Return the level and text of the log line for an event; an empty level is never shown."""
-    facts = dict(e.facts)
+    facts = dict(e.fields)
     reason = str(facts.get("reason", ""))
-    if e.what.startswith("dropping") and not reason.startswith(("no leader", "not forwarding")):
+    if e.description.startswith("dropping") and not reason.startswith(
+        ("no leader", "not forwarding")
+    ):
         return "", ""
     received, log, votes = facts.get("message"), facts.get("log"), facts.get("votes")
     if received is not None:
@@ -310,7 +312,7 @@ def event(e: TraceEvent) -> tuple[str, str]:
     for name, shown in _SHOWN.items():
         if name in facts:
             facts[name] = shown(facts[name])
-    level, _, line = _LINES[e.what].partition(" ")
+    level, _, line = _LINES[e.description].partition(" ")
     return level, line.replace("~", "{node:x}", 1).format(**facts)
 
 

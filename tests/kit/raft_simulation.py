@@ -18,7 +18,6 @@ from dqlite_py.raft import (
     ConfChangeSingle,
     ConfChangeTransition,
     ConfChangeV2,
-    Config,
     ConfState,
     Entry,
     EntryKind,
@@ -28,6 +27,7 @@ from dqlite_py.raft import (
     ProgressState,
     ProposalDropped,
     RawNode,
+    RawNodeConfig,
     Role,
     Snapshot,
     decode_conf_change,
@@ -97,13 +97,13 @@ class Simulation:
         storage.fresh = None
         storage.has_state = member != self.stand_in
         snapshot = storage.stored()
-        config = Config(
+        config = RawNodeConfig(
             id=member,
             storage=storage,
             random=self.random,
             applied=snapshot.index,
             async_storage_writes=True,
-            stands_in=member == self.stand_in,
+            is_witness=member == self.stand_in,
             **self._settings,  # type: ignore[arg-type]
         )
         self.members[member] = SimulatedMember(
@@ -124,7 +124,7 @@ class Simulation:
         """End all trouble and let the members agree; checks that the cluster is still alive."""
         self._heal()
         for member in self.members.values():
-            member.node.fit(10, answers_are_quick=True)
+            member.node.adapt_to_latency(10, is_low_latency=True)
         for number in range(rounds):
             for member in self.members.values():
                 member.node.tick()
@@ -216,7 +216,7 @@ class Simulation:
 
     def _fit(self) -> None:
         ticks = self.random.choice((10, 15, 30))
-        self._any().node.fit(ticks, answers_are_quick=self.random.random() < 0.5)
+        self._any().node.adapt_to_latency(ticks, is_low_latency=self.random.random() < 0.5)
 
     def _change_membership(self) -> None:
         leaders = [m for m in self._all() if m.node.role is Role.LEADER]
@@ -303,8 +303,8 @@ class Simulation:
                 bound = member.reads.get(read.context, 0)
                 assert read.index >= bound, f"stale read at {member.id}: {read} < {bound}"
                 self.count["reads"] += 1
-        if node.commit_untold and self.random.random() < 0.5:
-            self.network += node.commit_news()
+        if node.has_unsent_commit and self.random.random() < 0.5:
+            self.network += node.take_commit_notices()
         if node.role is Role.LEADER:
             self._check_leader(member)
         self.highest_commit = max(self.highest_commit, node.commit)

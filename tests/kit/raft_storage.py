@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dqlite_py.raft import (
-    Compacted,
     ConfState,
     Entry,
+    EntryUnavailable,
     HardState,
-    InvariantBroken,
+    LogCompacted,
+    RaftInvariantBroken,
     Snapshot,
-    Unavailable,
 )
 from dqlite_py.raft.log import limit_size
 
@@ -45,9 +45,9 @@ class MemoryStorage:
     def term(self, index: int) -> int:
         """Return the term at ``index``; raises Compacted or Unavailable."""
         if index < self._start:
-            raise Compacted(f"index {index}")
+            raise LogCompacted(f"index {index}")
         if index > self.last_index():
-            raise Unavailable(f"index {index}")
+            raise EntryUnavailable(f"index {index}")
         if index == self._start:
             return self._start_term
         return self._entries[index - self._start - 1].term
@@ -55,9 +55,9 @@ class MemoryStorage:
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
         """Return entries in [lo, hi) within ``max_bytes``; raises Compacted or Unavailable."""
         if lo <= self._start:
-            raise Compacted(f"index {lo}")
+            raise LogCompacted(f"index {lo}")
         if hi > self.last_index() + 1:
-            raise Unavailable(f"index {hi - 1}")
+            raise EntryUnavailable(f"index {hi - 1}")
         found = self._entries[lo - self._start - 1 : hi - self._start - 1]
         return limit_size(found, max_bytes)
 
@@ -79,7 +79,7 @@ class MemoryStorage:
             return
         offset = entries[0].index - self._start - 1
         if offset > len(self._entries):
-            raise InvariantBroken(f"gap before index {entries[0].index}")
+            raise RaftInvariantBroken(f"gap before index {entries[0].index}")
         del self._entries[offset:]
         self._entries.extend(entries)
 
@@ -104,7 +104,7 @@ class MemoryStorage:
     def compact(self, index: int) -> None:
         """Forget entries up to and including ``index``; raises Compacted if already done."""
         if index <= self._start:
-            raise Compacted(f"index {index}")
+            raise LogCompacted(f"index {index}")
         term = self.term(index)
         del self._entries[: index - self._start]
         self._start, self._start_term = index, term

@@ -13,7 +13,7 @@ from dqlite_py.errors import KeyNotFound
 from dqlite_py.sqlite.database import BatchOutcome, Database
 from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
-from dqlite_py.vfs.genesis import genesis_image
+from dqlite_py.vfs.genesis import empty_database_image
 
 PAGE_SIZES = (512, 1024, 4096, 8192, 65536)
 Job = Callable[[apsw.Connection], Any]
@@ -43,7 +43,7 @@ def create(
 ) -> Database:
     """Return a new database on the real file system, open for SQL."""
     path = folder / f"{name}.sqlite"
-    path.write_bytes(genesis_image(page_size, keys_hold=keys_hold))
+    path.write_bytes(empty_database_image(page_size, foreign_keys=keys_hold))
     database = Database(str(path), page_size=page_size, clock=HandClock(), **options)
     database.open_sql(readers)
     return database
@@ -87,7 +87,7 @@ def assert_equal(*databases: Database) -> None:
     for database in databases:
         assert image(database) == first
         assert database.read(database_problems) == []
-        assert database._wal.recoveries == 0
+        assert database._wal.recovery_count == 0
 
 
 class Workload:
@@ -171,4 +171,4 @@ class Workload:
 
 def is_checkpointed(database: Database) -> bool:
     """Return whether every frame of the WAL has been copied into the database file."""
-    return database._wal.saved == database._index.max_frame
+    return database._wal.checkpointed_frames == database._index.max_frame

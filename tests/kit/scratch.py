@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from random import Random
 
-from dqlite_py.replica.scratch import Scratch
+from dqlite_py.replica.scratch import ScratchDirectory
 from tests.kit.disk import SimulatedDisk
 
 DIRECTORY = "/scratch"
 
 
-def scratch_files(disk: SimulatedDisk | None = None) -> Scratch:
+def scratch_files(disk: SimulatedDisk | None = None) -> ScratchDirectory:
     """Return temporary files without a worker: the caller uses them on its own thread."""
-    return Scratch(disk or SimulatedDisk(Random(0)), DIRECTORY, worker=None, spawn=None)
+    return ScratchDirectory(disk or SimulatedDisk(Random(0)), DIRECTORY, worker=None, spawn=None)

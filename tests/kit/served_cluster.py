@@ -9,20 +9,20 @@ from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
-from dqlite_py.api.routes import Call, Kind, Route, each
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.api.routes import CallContext, MethodKind, Route, as_message_list
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ServerConfig
 from dqlite_py.kv import running_lists
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.server.services import Services
+from dqlite_py.server.services import ServerServices
 from dqlite_py.sql.machine import SqlMachine
 from tests.kit.sim_cluster import SimCluster, SimReplica
 
 
 @cache
-def cluster_token() -> Token:
+def cluster_token() -> ClusterToken:
     """Return the join token of every such cluster."""
-    return Token.parse("simulated-token")
+    return ClusterToken.parse("simulated-token")
 
 
 class ServedReplica(SimReplica):
@@ -42,23 +42,27 @@ class ServedReplica(SimReplica):
             signing=None, upkeep=SimpleNamespace(dates=SimpleNamespace(found=tuple))
         )
         membership: Any = SimpleNamespace(token=cluster_token(), origin=None, security=without_tls)
-        del self.parts.router._handlers[running_lists.METHOD]  # ``Services`` registers it again
-        services = Services(
-            config, membership, self.replica, self.machine, self.parts.world, self.cluster.limits
+        del self.parts.router._handlers[
+            running_lists.PIN_PEER_CALL
+        ]  # ``Services`` registers it again
+        services = ServerServices(
+            config, membership, self.replica, self.machine, self.parts.seams, self.cluster.limits
         )
-        self.routes = {path.rpartition(".")[2]: route for path, route in services.calls().items()}
-        return [self.replica.run(), *(work() for work in services.background)]
+        self.routes = {
+            path.rpartition(".")[2]: route for path, route in services.guarded_routes().items()
+        }
+        return [self.replica.run(), *(work() for work in services.background_tasks)]
 
     async def call(self, name: str, request: Any, token: str = "") -> Any:
         """Send one request and return the response; of a stream, return the first response."""
-        route, call = self.routes[name], Call(metadata={"token": token} if token else {})
-        if route.kind is Kind.UNARY:
+        route, call = self.routes[name], CallContext(metadata={"token": token} if token else {})
+        if route.kind is MethodKind.UNARY:
             return await route.handler(request, call)
         first: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
         async def send(response: Any) -> None:
             if not first.done():
-                message = each(response)[0]
+                message = as_message_list(response)[0]
                 is_encoded = isinstance(message, bytes)
                 first.set_result(route.response_type.FromString(message) if is_encoded else message)
 
@@ -66,7 +70,7 @@ class ServedReplica(SimReplica):
             yield request
             await asyncio.shield(first)
 
-        sent = requests() if route.kind is Kind.BIDI else request
+        sent = requests() if route.kind is MethodKind.BIDI else request
         stream = asyncio.ensure_future(route.handler(sent, send, call))
         try:
             await asyncio.wait([first, stream], return_when=asyncio.FIRST_COMPLETED)

@@ -15,17 +15,17 @@ from typing import Any
 from dqlite_py.cluster import ids
 from dqlite_py.errors import Fatal, ReadersBusy, ServerStopped
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, Identity
-from dqlite_py.journal.log_writer import StorageLimits
-from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.journal.log_writer import LogStorageLimits
+from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.kv.compactor import Compactor
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import ConfState
 from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.assembly import ReplicaSettings, World, assemble
+from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.limits import ReplicaLimits
@@ -41,17 +41,20 @@ CLUSTER_ID = 0xC0FFEE
 SECRET = b"the simulated cluster's secret"
 
 SMALL_LIMITS = ReplicaLimits(
-    checkpoint_soft_bytes=256 << 10,
-    checkpoint_hard_bytes=2 << 20,
-    checkpoint_entries=60,
+    wal_soft_limit_bytes=256 << 10,
+    wal_hard_limit_bytes=2 << 20,
+    checkpoint_interval_entries=60,
     catch_up_entries=20,
     snapshot_chunk_bytes=16 << 10,
     page_size=1024,
-    check_pause_s=5.0,
-    deltas=True,
+    scrub_pause_s=5.0,
+    use_page_deltas=True,
 )
-SMALL_STORAGE = StorageLimits(
-    segment_bytes=256 << 10, first_segment_bytes=64 << 10, step_bytes=64 << 10, reserve_bytes=0
+SMALL_STORAGE = LogStorageLimits(
+    segment_bytes=256 << 10,
+    first_segment_bytes=64 << 10,
+    zeroing_step_bytes=64 << 10,
+    reserve_bytes=0,
 )
 
 
@@ -70,7 +73,7 @@ class SimReplica(Probe):
         self.stopped = asyncio.Event()
         self.replica: Replica
         self.kv: KvService
-        self.machine: EtcdMachine
+        self.machine: EtcdStateMachine
         self._workers: SimWorkers
         self._tasks: list[asyncio.Task[Any]] = []
 
@@ -79,11 +82,11 @@ class SimReplica(Probe):
         datadir = DataDir.open(self.disk, self.path)
         catalog = Catalog(cluster_id=CLUSTER_ID, members=members)
         conf_state = ConfState(voters=tuple(m.id for m in members))
-        manifest = Manifest(1, 1, 1, conf_state, catalogs.encode(catalog))
+        manifest = LogManifest(1, 1, 1, conf_state, catalogs.encode(catalog))
         self.disk.mkdir(datadir.generation_path(1))
         manifests.store(self.disk, self.path, manifest)
         RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
-        datadir.store_identity(Identity(CLUSTER_ID, self.number, self.name))
+        datadir.store_identity(MemberIdentity(CLUSTER_ID, self.number, self.name))
         datadir.close()
 
     async def start(self) -> None:
@@ -94,7 +97,7 @@ class SimReplica(Probe):
         scratch.mkdir()
         loop = asyncio.get_running_loop()
         self._workers = SimWorkers(loop, life, trace=self._trace)
-        world = World(
+        world = ReplicaSeams(
             self.clock(loop),
             self._workers,
             self.disk,
@@ -102,10 +105,10 @@ class SimReplica(Probe):
             random.Random(life),
             open_main_file=SimulatedMainFiles(self.disk, str(scratch)),
         )
-        self.machine = EtcdMachine()
+        self.machine = EtcdStateMachine()
         datadir = DataDir.open(self.disk, self.path)
         try:
-            self.parts = await assemble(datadir, self.machine, world, self.settings())
+            self.parts = await assemble_replica(datadir, self.machine, world, self.settings())
         except BaseException:
             datadir.close()
             raise
@@ -123,7 +126,7 @@ class SimReplica(Probe):
         return ReplicaSettings(
             secret=SECRET,
             listen_addresses=(f"{self.name}:2380",),
-            make_member_id=ids.added_member_id,
+            make_member_id=ids.derive_added_member_id,
             limits=self.cluster.limits,
             storage_limits=SMALL_STORAGE,
             machine_for=lambda record: StatementMachine(),

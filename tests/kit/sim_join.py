@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, Identity
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.startup import joining_manifest
@@ -21,7 +21,7 @@ class JoiningReplica(SimReplica):
         self.disk.mkdir(datadir.generation_path(1))
         manifests.store(self.disk, self.path, manifest)
         RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
-        datadir.store_identity(Identity(CLUSTER_ID, self.number, self.name))
+        datadir.store_identity(MemberIdentity(CLUSTER_ID, self.number, self.name))
         datadir.close()
 
 

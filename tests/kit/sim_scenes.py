@@ -121,7 +121,7 @@ class LateWorker:
 
         return asyncio.ensure_future(late())
 
-    def run_short(self, job: Callable[[], Any]) -> asyncio.Future[Any]:
+    def run_inline_if_idle(self, job: Callable[[], Any]) -> asyncio.Future[Any]:
         return self.run(job)
 
     def close(self) -> None:
@@ -161,7 +161,7 @@ def frames_entry(member: SimReplica, index: int) -> FramesEntry:
 def rows_seen_by_sqlite(member: SimReplica, key: bytes) -> int:
     """Count the rows of a key as SQLite shows them now, speculation included."""
     query = "SELECT count(*) FROM revisions WHERE key = ?"
-    ((count,),) = member.replica.read_now(lambda session: list(session.execute(query, (key,))))
+    ((count,),) = member.replica.read_inline(lambda session: list(session.execute(query, (key,))))
     return int(count)
 
 

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING, Any
 
 from dqlite_py.errors import Fatal, ServerStopped
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, Identity
-from dqlite_py.journal.manifest import Manifest
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
+from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.witness import (
-    Outside,
-    TailLimits,
     Witness,
+    WitnessLogLimits,
+    WitnessSeams,
     WitnessSettings,
-    open_log,
+    open_witness_log,
 )
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.loop import SimClock, SimWorkers
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class SimWitness:
     """The witness of a cluster; it may crash and start again on the same disk."""
 
-    def __init__(self, cluster: SimCluster, number: int, tail: TailLimits) -> None:
+    def __init__(self, cluster: SimCluster, number: int, tail: WitnessLogLimits) -> None:
         self.cluster, self.number, self.name = cluster, number, f"n{number}"
         self.tail = tail
         self.disk = SimulatedDisk(random.Random(f"{cluster.seed}/disk/{number}"))
@@ -51,12 +51,12 @@ class SimWitness:
             self.number, self.name, (f"http://{self.name}:2380",), (), False, is_witness=True
         )
 
-    def prepare(self, manifest: Manifest) -> None:
+    def prepare(self, manifest: LogManifest) -> None:
         """Make this disk that of a member whose log begins at ``manifest``."""
         datadir = DataDir.open(self.disk, self.path)
         manifests.store(self.disk, self.path, manifest)
         RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
-        datadir.store_identity(Identity(CLUSTER_ID, self.number, self.name))
+        datadir.store_identity(MemberIdentity(CLUSTER_ID, self.number, self.name))
         datadir.close()
 
     def limits(self) -> ReplicaLimits:
@@ -70,7 +70,7 @@ class SimWitness:
         life = f"{self.cluster.seed}/{self.name}/{self.lives}"
         loop = asyncio.get_running_loop()
         self._workers = SimWorkers(loop, life, trace=self._trace)
-        outside = Outside(
+        outside = WitnessSeams(
             SimClock(loop),
             self._workers,
             self.disk,
@@ -83,13 +83,13 @@ class SimWitness:
             report=self._told,
             warn=self._told,
             limits=self.limits(),
-            tail=self.tail,
+            log_limits=self.tail,
             storage_limits=SMALL_STORAGE,
         )
         datadir = DataDir.open(self.disk, self.path)
-        worker = self._workers.serial("raft-log")
+        worker = self._workers.create_worker("raft-log")
         try:
-            manifest, storage = await open_log(datadir, outside, SMALL_STORAGE, worker)
+            manifest, storage = await open_witness_log(datadir, outside, SMALL_STORAGE, worker)
             self.witness = Witness(datadir, outside, settings, worker, manifest, storage)
         except BaseException:
             datadir.close()
@@ -149,7 +149,7 @@ def prepare_site(cluster: SimCluster, witness: SimWitness) -> None:
     ]
     catalog = Catalog(cluster_id=CLUSTER_ID, members=(*records, witness.record))
     voters = (*(m.number for m in cluster.members), witness.number)
-    manifest = Manifest(1, 1, 1, ConfState(voters=voters), catalogs.encode(catalog))
+    manifest = LogManifest(1, 1, 1, ConfState(voters=voters), catalogs.encode(catalog))
     for member in cluster.members:
         manifests.store(member.disk, member.path, manifest)
     witness.prepare(manifest)
@@ -158,9 +158,11 @@ def prepare_site(cluster: SimCluster, witness: SimWitness) -> None:
 class SimSite(SimCluster):
     """Two servers, members 1 and 2, and a witness, member 3, that was there from the beginning."""
 
-    def __init__(self, *arguments: Any, tail: TailLimits | None = None, **settings: Any) -> None:
+    def __init__(
+        self, *arguments: Any, tail: WitnessLogLimits | None = None, **settings: Any
+    ) -> None:
         super().__init__(*arguments, size=2, **settings)
-        self.witness = SimWitness(self, 3, tail or TailLimits())
+        self.witness = SimWitness(self, 3, tail or WitnessLogLimits())
         prepare_site(self, self.witness)
 
     async def start(self) -> None:

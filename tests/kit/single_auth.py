@@ -7,11 +7,11 @@ from collections.abc import Awaitable
 from random import Random
 from typing import Any, TypeVar
 
-from dqlite_py.auth.passwords import MIN_COST, Passwords
+from dqlite_py.auth.passwords import MIN_BCRYPT_COST, PasswordHasher
 from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.state import Caller
 from dqlite_py.auth.tokens import SimpleTokens
-from dqlite_py.kv.service import AuthCommands
+from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
 from tests.kit.users import add_user, grant, grant_role
@@ -28,7 +28,7 @@ class SingleAuth(SingleEtcd):
         super().__init__()
         self.now_s = 0.0
         self.book = self.machine.auth
-        self.commands = AuthCommands(self.replica, self.machine)
+        self.commands = AuthCommandWriter(self.replica, self.machine)
         self.tokens = SimpleTokens(
             self.replica,
             self.book,
@@ -38,7 +38,7 @@ class SingleAuth(SingleEtcd):
             ttl_s=TTL_S,
         )
         self.auth = AuthService(
-            self.replica, self.book, self.commands, self.tokens, Passwords(MIN_COST)
+            self.replica, self.book, self.commands, self.tokens, PasswordHasher(MIN_BCRYPT_COST)
         )
 
     def run(self, work: Awaitable[T]) -> T:
@@ -53,7 +53,7 @@ class SingleAuth(SingleEtcd):
             return self.run(self.auth.user_add(request, caller))
         if isinstance(request, rpc.AuthUserChangePasswordRequest):
             return self.run(self.auth.user_change_password(request, caller))
-        return self.run(self.auth.change(request, caller))
+        return self.run(self.auth.apply_change(request, caller))
 
     def populate(self, *, enable: bool = True) -> None:
         self.change(add_user("root", "secret"))
@@ -82,4 +82,4 @@ class SingleAuth(SingleEtcd):
         return self.run(self.auth.authenticate(request)).token
 
     def caller_of(self, token: str) -> Caller:
-        return self.run(self.tokens.caller(token))
+        return self.run(self.tokens.identify_caller(token))

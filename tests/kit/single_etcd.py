@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.encoded import EncodedRange
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.encoded import EncodedRangeResponse
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -20,7 +20,7 @@ class SingleEtcd:
     """Keyword arguments are the fields of the request; answers are the real messages."""
 
     def __init__(self, path: str = ":memory:", **options: Any) -> None:
-        self.machine = EtcdMachine()
+        self.machine = EtcdStateMachine()
         self.replica = SingleReplica(self.machine, path)
         self.kv = KvService(self.replica, self.machine, **options)
 
@@ -33,9 +33,9 @@ class SingleEtcd:
         async def ask() -> rpc.RangeResponse:
             if not range_end:
                 return await self.kv.range(request)
-            found = await self.kv.interval(request)
-            if isinstance(found, EncodedRange):
-                return rpc.RangeResponse.FromString(b"".join(found.encoded()))
+            found = await self.kv.range_encoded(request)
+            if isinstance(found, EncodedRangeResponse):
+                return rpc.RangeResponse.FromString(b"".join(found.serialize()))
             return found
 
         return asyncio.run(ask())
@@ -55,23 +55,23 @@ class SingleEtcd:
 
     def compact_fully(self, revision: int) -> None:
         self.compact(revision)
-        while self.machine.compact_finished < revision:
+        while self.machine.finished_compact_revision < revision:
             self.step(revision)
 
     def step(self, revision: int) -> None:
         request = rpc.CompactionRequest(revision=revision)
-        self.replica.write_batch([Command(Kind.COMPACT_STEP, request)])
+        self.replica.write_batch([KvCommand(KvCommandKind.COMPACT_STEP, request)])
 
     def hash(self, revision: int = 0) -> rpc.HashKVResponse:
         return asyncio.run(self.kv.hash_kv(rpc.HashKVRequest(revision=revision)))
 
     def grant(self, lease: int, ttl_s: int = 60) -> None:
         request = rpc.LeaseGrantRequest(ID=lease, TTL=ttl_s)
-        asyncio.run(self.replica.write(Command(Kind.LEASE_GRANT, request)))
+        asyncio.run(self.replica.write(KvCommand(KvCommandKind.LEASE_GRANT, request)))
 
     def revoke(self, lease: int) -> Any:
         request = rpc.LeaseRevokeRequest(ID=lease)
-        return asyncio.run(self.replica.write(Command(Kind.LEASE_REVOKE, request)))
+        return asyncio.run(self.replica.write(KvCommand(KvCommandKind.LEASE_REVOKE, request)))
 
     def stored_revisions(self) -> list[tuple[int, bytes, bool]]:
         """Return (main, key, is tombstone) of every stored row, in order."""

@@ -13,7 +13,13 @@ from typing import Any, TypeVar
 import apsw
 
 from dqlite_py import errors
-from dqlite_py.replica.contract import LeadershipListener, Machine, Member, Session, Status
+from dqlite_py.replica.contract import (
+    LeadershipListener,
+    Member,
+    ReplicaStatus,
+    SqlConnection,
+    StateMachine,
+)
 
 T = TypeVar("T")
 PAGE_BYTES = 4096
@@ -26,7 +32,7 @@ class SingleReplica:
     member_id = 0xA1
     cluster_id = 0xC1
 
-    def __init__(self, machine: Machine, path: str = ":memory:") -> None:
+    def __init__(self, machine: StateMachine, path: str = ":memory:") -> None:
         self.machine = machine
         self.session = apsw.Connection(path)
         self.session.execute("PRAGMA auto_vacuum=INCREMENTAL")
@@ -50,9 +56,9 @@ class SingleReplica:
     def leader_id(self) -> int:
         return self.member_id if self.is_leader else 0
 
-    def status(self) -> Status:
+    def status(self) -> ReplicaStatus:
         index = self.applied_index
-        return Status(
+        return ReplicaStatus(
             member_id=self.member_id,
             cluster_id=self.cluster_id,
             leader_id=self.leader_id,
@@ -81,9 +87,9 @@ class SingleReplica:
             raise self.fail_writes
         if not self.is_leader:
             raise errors.NoLeader
-        if command.is_step:
+        if command.is_maintenance_step:
             await asyncio.sleep(STEP_S)  # on the way to others, who ask for something meanwhile
-        if self.forwards and not command.leader_bound:
+        if self.forwards and not command.is_leader_bound:
             command = self.machine.decode_command(self.machine.encode_command(command))
         return self.write_batch([command])[0]
 
@@ -96,13 +102,13 @@ class SingleReplica:
         with self.session:
             for command in batch:
                 self.written.append(command)
-                mark = machine.mark()
+                mark = machine.save_counters()
                 try:
                     with self.session:
                         result = machine.execute(self.session, command)
                     results.append(machine.decode_result(machine.encode_result(result)))
                 except errors.RequestRefused as refusal:
-                    machine.restore(mark)
+                    machine.restore_counters(mark)
                     if len(batch) == 1:
                         raise
                     results.append(refusal)
@@ -110,25 +116,25 @@ class SingleReplica:
         return results
 
     def _apply(self) -> None:
-        note = self.machine.note()
+        note = self.machine.entry_metadata()
         self.applied_index += 1
         self.machine.before_apply(note)
-        self.machine.applied(self.applied_index, note)
+        self.machine.on_applied(self.applied_index, note)
 
-    async def barrier(self) -> None:
+    async def read_barrier(self) -> None:
         if self.fail_barriers is not None:
             raise self.fail_barriers
         self.barriers += 1
 
-    async def read(self, query: Callable[[Session], T]) -> T:
-        return self.read_now(query)
+    async def read(self, query: Callable[[SqlConnection], T]) -> T:
+        return self.read_inline(query)
 
-    def read_now(self, query: Callable[[Session], T]) -> T:
+    def read_inline(self, query: Callable[[SqlConnection], T]) -> T:
         with self.session:
             return query(self.session)
 
-    async def read_gated(self, query: Callable[[Session], T]) -> T:
-        return self.read_now(query)
+    async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
+        return self.read_inline(query)
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         return await self._calls[method](payload)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from dqlite_py.auth.state import Caller
-from dqlite_py.client.values import put_parameters
+from dqlite_py.client.values import encode_parameters_into
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.sql.keyspace import KeyspaceTables
@@ -58,7 +58,7 @@ def statement(sql: str, *runs: Parameters) -> pb.Statement:
     """Return a statement with the parameters of its runs."""
     found = pb.Statement(sql=sql)
     for run in runs:
-        put_parameters(found.parameters.add(), run)
+        encode_parameters_into(found.parameters.add(), run)
     return found
 
 
@@ -75,11 +75,11 @@ class Talk:
 
     def __init__(self, member: SimReplica) -> None:
         assert isinstance(member, SqlReplica)
-        self._conversation = member.sql.conversation()
+        self._conversation = member.sql.create_transaction_proxy()
 
     @property
     def open(self) -> bool:
-        return self._conversation.open
+        return self._conversation.is_open
 
     async def begin(self, **fields: Any) -> pb.TransactResponse:
         begin = pb.TransactRequest.Begin(**{"database": NAME, **fields})
@@ -92,10 +92,10 @@ class Talk:
         return await self.ask(commit=pb.TransactRequest.Commit())
 
     async def ask(self, **request: Any) -> pb.TransactResponse:
-        return await self._conversation.go_on(pb.TransactRequest(**request), None)
+        return await self._conversation.forward(pb.TransactRequest(**request), None)
 
     async def give_up(self) -> None:
-        await self._conversation.give_up()
+        await self._conversation.abort()
 
 
 async def query(member: SimReplica, sql: str, **fields: Any) -> tuple[list[Any], int]:
@@ -113,7 +113,7 @@ async def answer_to(
     """Return the rows of a query and the first piece of its answer."""
     found = await member.sql.query(request, caller)
     try:
-        pieces = [piece async for piece in found.pieces()]
+        pieces = [piece async for piece in found.responses()]
     finally:
         found.close()
     return [plain(row) for piece in pieces for row in piece.rows], pieces[0]

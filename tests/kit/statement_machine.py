@@ -4,42 +4,42 @@ from __future__ import annotations
 
 from typing import Any
 
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 
 
 class StatementMachine:
     """Keeps nothing in memory; see ``node.contract.Machine``."""
 
-    refuses_first = False
-    remembers = False
-    placed = intent = None
+    validates_before_writing = False
+    has_derived_state = False
+    on_results = write_intent = None
 
-    def is_quick(self, command: str) -> bool:
+    def can_run_inline(self, command: str) -> bool:
         return len(command) < 100
 
-    def open(self, session: Session, newest: bytes = b"") -> None:
+    def open(self, session: SqlConnection, newest: bytes = b"") -> None:
         pass
 
-    def execute(self, session: Session, command: str) -> list[tuple[Any, ...]]:
+    def execute(self, session: SqlConnection, command: str) -> list[tuple[Any, ...]]:
         return list(session.execute(command))
 
-    def mark(self) -> None:
+    def save_counters(self) -> None:
         return None
 
-    def restore(self, mark: None) -> None:
+    def restore_counters(self, mark: None) -> None:
         pass
 
-    def note(self) -> bytes:
+    def entry_metadata(self) -> bytes:
         return b""
 
-    def applied(self, index: int, note: bytes) -> None:
+    def on_applied(self, index: int, note: bytes) -> None:
         pass
 
     def before_apply(self, note: bytes) -> None:
         pass
 
-    def reloaded(self, session: Session) -> None:
+    def reload_state(self, session: SqlConnection) -> None:
         raise AssertionError("only a machine that remembers is told")
 
-    def quota_changed(self, quota_bytes: int) -> None:
+    def set_quota(self, quota_bytes: int) -> None:
         pass

@@ -7,7 +7,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.stream import COMPACTED_TEXT, DUPLICATE_TEXT, EMPTY_TEXT
+from dqlite_py.watch.stream import (
+    COMPACTED_CANCEL_REASON,
+    DUPLICATE_ID_CANCEL_REASON,
+    EMPTY_RANGE_CANCEL_REASON,
+)
 from tests.kit.watching import FakeChange, FakeStore, inside
 
 NO_PUT, NO_DELETE = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE
@@ -83,11 +87,11 @@ class StreamModel:
     def _refusal(self, fields: dict[str, Any]) -> str:
         end = fields.get("range_end", b"")
         if end not in {b"", b"\0"} and fields["key"] >= end:
-            return EMPTY_TEXT
+            return EMPTY_RANGE_CANCEL_REASON
         if fields.get("start_revision", 0) < 0:
-            return COMPACTED_TEXT
+            return COMPACTED_CANCEL_REASON
         if fields.get("watch_id") and fields["watch_id"] in self.active:
-            return DUPLICATE_TEXT
+            return DUPLICATE_ID_CANCEL_REASON
         return ""
 
     def _free_id(self) -> int:

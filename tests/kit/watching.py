@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.errors import Compacted
-from dqlite_py.http.grpc.service import each
+from dqlite_py.http.grpc.service import as_message_list
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import DELETE, PUT, Stored
+from dqlite_py.watch.history import DELETE_EVENT, PUT_EVENT, StoredEvent
 from dqlite_py.watch.hub import WatchHub
-from dqlite_py.watch.stream import Refusal, nothing_refused
+from dqlite_py.watch.stream import AuthorizeWatch, allow_all_watches
 from tests.kit.fake_replica import FakeReplica
 
 
@@ -74,14 +74,14 @@ class FakeStore:
         if rows:
             self.compact_started = self.compact_revision
 
-    def floor(self, session: Any, first: int) -> int:
+    def oldest_complete_revision(self, session: Any, first: int) -> int:
         if first < self.compact_started:
             raise Compacted
         return self.compact_started
 
-    def changes(
+    def read_events(
         self, session: Any, key: bytes, range_end: bytes, first: int, last: int
-    ) -> Iterator[Stored]:
+    ) -> Iterator[StoredEvent]:
         assert last <= self.revision
         assert first >= self.compact_started
         self.reads += 1
@@ -91,10 +91,10 @@ class FakeStore:
             if first <= change.revision <= last and inside(change.key, key, range_end)
         )
 
-    def encoded(self, session: Any, *_: Any) -> None:
+    def read_encoded_events(self, session: Any, *_: Any) -> None:
         """Leave all to ``changes``: there is no SQLite that could encode it."""
 
-    def previous(self, session: Any, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
+    def previous_key_value(self, session: Any, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
         for change in reversed(self.all_changes):
             if change.key == key and change.revision < revision:
                 return None if change.is_delete else key_value(change)
@@ -108,11 +108,11 @@ def inside(key: bytes, first: bytes, end: bytes) -> bool:
     return key >= first and (end == b"\x00" or key < end)
 
 
-def stored(change: FakeChange) -> Stored:
+def stored(change: FakeChange) -> StoredEvent:
     pair = key_value(change)
-    kind = DELETE if change.is_delete else PUT
+    kind = DELETE_EVENT if change.is_delete else PUT_EVENT
     encoded = pair.SerializeToString()
-    return Stored(pair.key, pair.mod_revision, pair.create_revision, kind, encoded)
+    return StoredEvent(pair.key, pair.mod_revision, pair.create_revision, kind, encoded)
 
 
 def key_value(change: FakeChange) -> kv_pb2.KeyValue:
@@ -133,7 +133,7 @@ class SlowReplica(FakeReplica):
         self.delay_s = delay_s
         self.errors: list[Exception] = []  # raised by the next reads, one each
 
-    def read_now(self, query: Callable[[Any], Any]) -> Any:
+    def read_inline(self, query: Callable[[Any], Any]) -> Any:
         if self.errors:
             raise self.errors.pop()
         return query(self.session)
@@ -155,7 +155,7 @@ class WatchClient:
         hub: WatchHub,
         *,
         delay_s: Callable[[], float] = lambda: 0.0,
-        refusal: Refusal = nothing_refused,
+        refusal: AuthorizeWatch = allow_all_watches,
     ) -> None:
         self._requests: asyncio.Queue[rpc.WatchRequest | None] = asyncio.Queue()
         self._delay_s = delay_s
@@ -175,7 +175,7 @@ class WatchClient:
             yield request
 
     async def _send(self, sent: bytes | list[bytes]) -> None:
-        for data in each(sent):
+        for data in as_message_list(sent):
             await self._receive(data)
 
     async def _receive(self, data: bytes) -> None:

@@ -3,34 +3,44 @@
 from __future__ import annotations
 
 from dqlite_py.kv.commands import (
-    DELETE,
-    NOTHING,
-    TXN,
-    Activity,
-    Note,
-    decode_note,
-    encode_note,
-    is_counted,
-    summed,
+    DELETE_OP_MARKER,
+    TXN_OP_MARKER,
+    ZERO_COUNTS,
+    KvEntryMetadata,
+    OperationCounts,
+    count_operations,
+    decode_kv_metadata,
+    encode_kv_metadata,
+    has_multiple_operations,
 )
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
 
 
 def test_operations_of_a_batch_are_summed() -> None:
-    operations = [3, DELETE, 10, 0, TXN, DELETE, TXN]
-    assert summed(operations, ((1, 60), (2, -1), (3, 5))) == Activity(3, 2, 2, 13, 2, 1)
-    assert summed([], ()) == NOTHING
+    operations = [3, DELETE_OP_MARKER, 10, 0, TXN_OP_MARKER, DELETE_OP_MARKER, TXN_OP_MARKER]
+    assert count_operations(operations, ((1, 60), (2, -1), (3, 5))) == OperationCounts(
+        3, 2, 2, 13, 2, 1
+    )
+    assert count_operations([], ()) == ZERO_COUNTS
 
 
 def test_activity_travels_with_the_batch() -> None:
-    activity = Activity(1, 2, 3, 1 << 40, 5, 6)
-    note = Note(7, 1, 1, ((1, 60),), frozenset({(1 << 63, 1)}), auth=b"12345678", activity=activity)
-    assert decode_note(encode_note(note)) == note
+    activity = OperationCounts(1, 2, 3, 1 << 40, 5, 6)
+    note = KvEntryMetadata(
+        7,
+        1,
+        1,
+        ((1, 60),),
+        frozenset({(1 << 63, 1)}),
+        auth_version=b"12345678",
+        operation_counts=activity,
+    )
+    assert decode_kv_metadata(encode_kv_metadata(note)) == note
     etcd = SingleEtcd()
     etcd.put(b"a", b"12")
     etcd.put(b"b", b"3")
-    assert etcd.machine.activity == Activity(puts=2, put_bytes=5)
+    assert etcd.machine.operation_counts == OperationCounts(puts=2, put_bytes=5)
 
 
 def test_a_transaction_counts_when_it_does_two_things() -> None:
@@ -38,10 +48,10 @@ def test_a_transaction_counts_when_it_does_two_things() -> None:
     one.responses.add().response_put.SetInParent()
     nested = rpc.TxnResponse()
     nested.responses.add().response_txn.CopyFrom(one)
-    assert not is_counted(rpc.TxnResponse())
-    assert not is_counted(one)
-    assert not is_counted(nested)
+    assert not has_multiple_operations(rpc.TxnResponse())
+    assert not has_multiple_operations(one)
+    assert not has_multiple_operations(nested)
     nested.responses[0].response_txn.responses.add().response_range.SetInParent()
-    assert is_counted(nested)
+    assert has_multiple_operations(nested)
     one.responses.add().response_range.SetInParent()
-    assert is_counted(one)
+    assert has_multiple_operations(one)

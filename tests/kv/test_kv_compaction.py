@@ -14,11 +14,17 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import compaction, compactor, superseded
-from dqlite_py.kv.commands import Command, CompactRows, Kind
+from dqlite_py.kv.commands import CompactRowsRequest, KvCommand, KvCommandKind
 from dqlite_py.kv.committed import CommittedReader
-from dqlite_py.kv.compactor import AutoCompactor, Compactor, PeriodicPolicy, Policy, RevisionPolicy
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.running_lists import COUNTS_S, RunningList
+from dqlite_py.kv.compactor import (
+    AutoCompactor,
+    CompactionPolicy,
+    Compactor,
+    PeriodicCompactionPolicy,
+    RevisionCompactionPolicy,
+)
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.running_lists import PIN_TTL_S, RangePin
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put
@@ -85,18 +91,22 @@ def test_the_revision_does_not_depend_on_rows_that_compaction_may_delete(rows_le
     etcd.delete(b"b")
     etcd.compact_fully(4)
     etcd.replica.session.execute(f"DELETE FROM revisions WHERE NOT ({rows_left})")
-    restarted = EtcdMachine()
+    restarted = EtcdStateMachine()
     restarted.open(etcd.replica.session)
-    assert restarted.mark()[0] == 4
-    restarted.reloaded(etcd.replica.session)
-    assert (restarted.revision, restarted.compact_revision, restarted.compact_finished) == (4, 4, 4)
+    assert restarted.save_counters()[0] == 4
+    restarted.reload_state(etcd.replica.session)
+    assert (
+        restarted.revision,
+        restarted.compact_revision,
+        restarted.finished_compact_revision,
+    ) == (4, 4, 4)
 
 
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
 def test_steps_of_any_size_come_to_the_same(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, rows: int
 ) -> None:
-    monkeypatch.setattr(compaction, "STEP_ROWS", rows)
+    monkeypatch.setattr(compaction, "MIN_STEP_ROWS", rows)
     etcd.compact(3)
     etcd.step(3)
     # A later compaction overtakes the unfinished one.
@@ -105,29 +115,29 @@ def test_steps_of_any_size_come_to_the_same(
 
 
 def test_a_step_deletes_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "STEP_ROWS", 20)
+    monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 20)
     etcd = SingleEtcd()
-    for number in range(compaction.STEP_ROWS + 10):
+    for number in range(compaction.MIN_STEP_ROWS + 10):
         etcd.put(b"k", b"%d" % number)
     etcd.compact(etcd.machine.revision)
     total = len(etcd.stored_revisions())
     etcd.step(etcd.machine.revision)
-    assert total - len(etcd.stored_revisions()) <= 2 * compaction.STEP_ROWS
-    assert etcd.machine.compact_finished == -1
+    assert total - len(etcd.stored_revisions()) <= 2 * compaction.MIN_STEP_ROWS
+    assert etcd.machine.finished_compact_revision == -1
     etcd.step(etcd.machine.revision)
     assert len(etcd.stored_revisions()) == 1
-    assert etcd.machine.compact_finished == etcd.machine.revision
+    assert etcd.machine.finished_compact_revision == etcd.machine.revision
 
 
 def test_a_step_takes_fewer_rows_with_long_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "STEP_BYTES", 1000)
+    monkeypatch.setattr(compaction, "MAX_STEP_BYTES", 1000)
     etcd = SingleEtcd()
     for _ in range(10):
         etcd.put(b"k", bytes(500))
     last = etcd.machine.revision
     etcd.compact(last)
     left = []
-    while etcd.machine.compact_finished < last:
+    while etcd.machine.finished_compact_revision < last:
         etcd.step(last)
         left.append(len(etcd.stored_revisions()))
     assert left == [8, 6, 4, 2, 1]
@@ -137,8 +147,8 @@ def test_a_step_takes_fewer_rows_with_long_values(monkeypatch: pytest.MonkeyPatc
 def test_how_a_compaction_finds_the_rows_does_not_show(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compaction, "STEP_ROWS", 1 + 3 * seed)
-    monkeypatch.setattr(compactor, "FOUND_PAGES", 1 + 2 * seed)
+    monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 1 + 3 * seed)
+    monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1 + 2 * seed)
     for name, value in (
         *(("_LOOKED_AT_ONCE", 1 + 5 * seed), ("FOUND_MAX", 10 + 9 * seed)),
         *(("_SORTED_AT_ONCE", 4 + seed), ("_SAMPLED", 1 + seed % 2)),
@@ -157,7 +167,7 @@ def test_how_a_compaction_finds_the_rows_does_not_show(
         first = len(etcd.replica.written)
         run_virtual(partial(compact_by_itself, etcd, revision))
         kinds = {one.kind for one in etcd.replica.written[first:]}
-        looked_for.add((keys, Kind.COMPACT_ROWS in kinds))
+        looked_for.add((keys, KvCommandKind.COMPACT_ROWS in kinds))
         assert etcd.stored_revisions() == twin.stored_revisions()
     assert looked_for >= {(90, True), (2, False), (3, False)}
 
@@ -176,17 +186,19 @@ def test_a_leader_that_did_not_look_for_the_rows_deletes_those_that_are_left(see
         etcd.compact(revision)
         found = asyncio.run(rows_found(etcd, revision))
         for ids in found[: rng.randrange(len(found) + 1)]:
-            rows = CompactRows(revision, ids, are_last=False)
-            etcd.replica.write_batch([Command(Kind.COMPACT_ROWS, rows)])
+            rows = CompactRowsRequest(revision, ids, is_final=False)
+            etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT_ROWS, rows)])
         etcd.replica.gain_leadership()
-        while etcd.machine.compact_finished < revision:
+        while etcd.machine.finished_compact_revision < revision:
             etcd.step(revision)
         assert etcd.stored_revisions() == twin.stored_revisions()
 
 
 async def rows_found(etcd: SingleEtcd, revision: int, pages: int = 3) -> list[Sequence[int]]:
     reader = CommittedReader(etcd.replica, etcd.machine)
-    return [ids async for ids in superseded.superseded(reader, revision, pages, 1 << 20)]
+    return [
+        ids async for ids in superseded.superseded_row_batches(reader, revision, pages, 1 << 20)
+    ]
 
 
 @pytest.mark.parametrize(("hot", "most_steps"), [(0, 40), (10, 200)])
@@ -207,8 +219,8 @@ def test_rows_that_go_together_share_their_pages(tmp_path: Path, hot: int, most_
     pages = []
     for ids in asyncio.run(rows_found(etcd, revision, pages=40)):
         before = wal.stat().st_size
-        rows = CompactRows(revision, ids, are_last=False)
-        etcd.replica.write_batch([Command(Kind.COMPACT_ROWS, rows)])
+        rows = CompactRowsRequest(revision, ids, is_final=False)
+        etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT_ROWS, rows)])
         pages.append((wal.stat().st_size - before) // 4096)
     left = etcd.stored_revisions()
     etcd.replica.session.close()
@@ -251,16 +263,20 @@ def compaction_of(etcd: SingleEtcd, keys: list[bytes], *, compacts: bool = True)
         run_virtual(partial(etcd.kv.put, rpc.PutRequest(key=key, value=b"x")))
     if compacts:
         run_virtual(partial(compact_by_itself, etcd, len(keys) + 1))
-    return compaction.has_scattered(etcd.replica.session)
+    return compaction.is_index_scan_cheaper(etcd.replica.session)
 
 
 def test_long_values_are_deleted_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compactor, "STEP_BYTES", 1000)
+    monkeypatch.setattr(compactor, "MAX_STEP_BYTES", 1000)
     etcd = SingleEtcd()
     for _ in range(10):
         etcd.put(b"k", bytes(500))
     run_virtual(partial(compact_by_itself, etcd, etcd.machine.revision))
-    rows = [one.request.ids for one in etcd.replica.written if one.kind is Kind.COMPACT_ROWS]
+    rows = [
+        one.request.row_ids
+        for one in etcd.replica.written
+        if one.kind is KvCommandKind.COMPACT_ROWS
+    ]
     assert max(map(len, rows)) == 2
     assert len(etcd.stored_revisions()) == 1
 
@@ -268,17 +284,17 @@ def test_long_values_are_deleted_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch
 def test_a_deleted_key_stays_deleted_when_a_step_fails_and_the_leader_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(compactor, "FOUND_PAGES", 1)
+    monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1)
     etcd = SingleEtcd()
     etcd.put(b"gone")
     etcd.put(b"kept")
     etcd.compact_fully(3)
     etcd.delete(b"gone")
     last = etcd.put(b"kept").header.revision
-    write, failed = etcd.replica.write, list[Command]()
+    write, failed = etcd.replica.write, list[KvCommand]()
 
-    async def fail_once(command: Command) -> Any:
-        if command.kind is Kind.COMPACT_ROWS and not failed:
+    async def fail_once(command: KvCommand) -> Any:
+        if command.kind is KvCommandKind.COMPACT_ROWS and not failed:
             failed.append(command)
             raise errors.RequestTimeout
         return await write(command)
@@ -295,10 +311,10 @@ def test_a_deleted_key_stays_deleted_when_a_step_fails_and_the_leader_changes(
     monkeypatch.setattr(etcd.replica, "write", fail_once)
     run_virtual(main)
     assert failed
-    assert etcd.machine.compact_finished < last
+    assert etcd.machine.finished_compact_revision < last
     assert etcd.keys(**ALL) == [b"kept"]
     etcd.replica.gain_leadership()
-    while etcd.machine.compact_finished < last:
+    while etcd.machine.finished_compact_revision < last:
         etcd.step(last)
     assert etcd.stored_revisions() == [(last, b"kept", False)]
 
@@ -322,7 +338,7 @@ def test_physical_compaction_answers_when_the_rows_are_gone(etcd: SingleEtcd) ->
 def test_the_next_leader_finishes_what_the_last_began(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compactor, "FOUND_PAGES", 1)
+    monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1)
 
     async def main() -> None:
         compactor = Compactor(etcd.replica, etcd.machine)
@@ -333,12 +349,12 @@ def test_the_next_leader_finishes_what_the_last_began(
             await asyncio.sleep(0)
             etcd.replica.lose_leadership()
             await asyncio.sleep(5)
-            assert etcd.machine.compact_finished < 6
+            assert etcd.machine.finished_compact_revision < 6
             etcd.replica.gain_leadership()
             await asyncio.sleep(5)
             running.cancel()
-        assert etcd.machine.compact_finished == 6
-        steps = [command for command in etcd.replica.written if command.is_step]
+        assert etcd.machine.finished_compact_revision == 6
+        steps = [command for command in etcd.replica.written if command.is_maintenance_step]
         assert len(steps) >= 3
 
     run_virtual(main)
@@ -346,7 +362,7 @@ def test_the_next_leader_finishes_what_the_last_began(
 
 @pytest.mark.parametrize(
     ("silent", "ended", "gone_s"),
-    [(False, False, compactor.LISTS_S), (True, False, 20 + COUNTS_S), (False, True, 20)],
+    [(False, False, compactor.MAX_PIN_WAIT_S), (True, False, 20 + PIN_TTL_S), (False, True, 20)],
 )
 def test_rows_are_left_to_lists_that_have_begun_but_not_for_ever(
     etcd: SingleEtcd, silent: bool, ended: bool, gone_s: float
@@ -356,21 +372,21 @@ def test_rows_are_left_to_lists_that_have_begun_but_not_for_ever(
     async def main() -> None:
         loop = asyncio.get_running_loop()
         before, began_s = etcd.stored_revisions(), loop.time()
-        running, other = RunningList(etcd.replica), RunningList(etcd.replica)
-        await other.goes_on(5)
-        await running.goes_on(5)
-        await other.ends()
+        running, other = RangePin(etcd.replica), RangePin(etcd.replica)
+        await other.renew(5)
+        await running.renew(5)
+        await other.release()
         await etcd.kv.compact(rpc.CompactionRequest(revision=6))
         async with asyncio.TaskGroup() as group:
             compacting = group.create_task(Compactor(etcd.replica, etcd.machine).run())
-            while etcd.machine.compact_finished < 6:
+            while etcd.machine.finished_compact_revision < 6:
                 passed_s = loop.time() - began_s
                 assert etcd.stored_revisions() == before
                 assert passed_s < gone_s + 3
                 if passed_s < 20 or not (silent or ended):
-                    await running.goes_on(5)
+                    await running.renew(5)
                 elif ended:
-                    await running.ends()
+                    await running.release()
                 await asyncio.sleep(1)
             assert loop.time() - began_s > gone_s - 3
             compacting.cancel()
@@ -380,12 +396,12 @@ def test_rows_are_left_to_lists_that_have_begun_but_not_for_ever(
 
 def test_lists_of_what_compaction_keeps_do_not_hold_it_up(etcd: SingleEtcd) -> None:
     async def main() -> None:
-        await RunningList(etcd.replica).goes_on(6)
+        await RangePin(etcd.replica).renew(6)
         await etcd.kv.compact(rpc.CompactionRequest(revision=6))
         async with asyncio.TaskGroup() as group:
             compacting = group.create_task(Compactor(etcd.replica, etcd.machine).run())
             await asyncio.sleep(1)
-            assert etcd.machine.compact_finished == 6
+            assert etcd.machine.finished_compact_revision == 6
             compacting.cancel()
 
     run_virtual(main)
@@ -398,12 +414,12 @@ def test_a_list_does_not_wait_for_a_leader() -> None:
     without: Any = SimpleNamespace(leader_id=0, member_id=1, call_leader=call_leader)
 
     async def main() -> None:
-        running = RunningList(without)
-        await running.goes_on(5)
-        await running.ends()
+        running = RangePin(without)
+        await running.renew(5)
+        await running.release()
         without.leader_id = 2
         with pytest.raises(AssertionError):
-            await running.ends()
+            await running.release()
 
     run_virtual(main)
 
@@ -412,7 +428,7 @@ def test_a_list_does_not_wait_for_a_leader() -> None:
 def test_tombstones_of_a_large_deletion_go_with_the_next_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(compaction, "STEP_ROWS", 10)
+    monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 10)
     etcd = SingleEtcd()
     for number in range(35):
         etcd.put(b"k%d" % number)
@@ -425,7 +441,7 @@ def test_tombstones_of_a_large_deletion_go_with_the_next_compaction(
 
 
 def test_they_go_with_one_that_takes_over_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "STEP_ROWS", 10)
+    monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 10)
     etcd = SingleEtcd()
     for number in range(35):
         etcd.put(b"k%d" % number)
@@ -458,7 +474,7 @@ MINUTE_S, HOUR_S = 60.0, 3600.0
 class Ticking:
     """A store that grows by one revision each ``step_s``, and what compacts it."""
 
-    def __init__(self, policy: Callable[[float], Policy], step_s: float = 60.0) -> None:
+    def __init__(self, policy: Callable[[float], CompactionPolicy], step_s: float = 60.0) -> None:
         self.etcd = SingleEtcd()
         self.policy = policy
         self.step_s = step_s
@@ -491,12 +507,12 @@ class Ticking:
         run_virtual(main, limit_s=None)
 
 
-def periodic(period_s: float) -> Callable[[float], Policy]:
-    return lambda now_s: PeriodicPolicy(period_s, now_s)
+def periodic(period_s: float) -> Callable[[float], CompactionPolicy]:
+    return lambda now_s: PeriodicCompactionPolicy(period_s, now_s)
 
 
-def revisions(count: int) -> Callable[[float], Policy]:
-    return lambda _now_s: RevisionPolicy(count)
+def revisions(count: int) -> Callable[[float], CompactionPolicy]:
+    return lambda _now_s: RevisionCompactionPolicy(count)
 
 
 @pytest.mark.parametrize(
@@ -512,12 +528,12 @@ def revisions(count: int) -> Callable[[float], Policy]:
 def test_the_store_is_looked_at_ten_times_an_hour_or_period(
     period_s: float, interval_s: float, looks: int
 ) -> None:
-    policy = PeriodicPolicy(period_s, 0.0)
+    policy = PeriodicCompactionPolicy(period_s, 0.0)
     assert policy.interval_s == interval_s
     for revision in range(500):
-        policy.sample(revision)
+        policy.sample_revision(revision)
     # The oldest sample kept is a little older than a period.
-    assert policy.wanted(500, period_s) == 500 - looks
+    assert policy.target_revision(500, period_s) == 500 - looks
 
 
 def test_a_period_of_minutes_is_compacted_each_period() -> None:
@@ -556,7 +572,7 @@ def test_a_member_that_does_not_lead_keeps_count_and_compacts_once_it_does() -> 
         if now_s < 15 * MINUTE_S:
             # Another leads: its revisions are applied here.
             etcd.replica.is_leader = False
-            etcd.replica.write_batch([Command(Kind.PUT, rpc.PutRequest(key=b"k"))])
+            etcd.replica.write_batch([KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"k"))])
         else:
             etcd.replica.is_leader = True
 
@@ -574,7 +590,7 @@ def test_a_failure_is_tried_again_at_the_end_of_the_next_interval() -> None:
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        policy = PeriodicPolicy(10 * MINUTE_S, loop.time())
+        policy = PeriodicCompactionPolicy(10 * MINUTE_S, loop.time())
         compactor = AutoCompactor(replica, world.etcd.machine, policy, loop.time)
         running = asyncio.ensure_future(compactor.run())
         replica.fail_writes = errors.RequestTimeout()
@@ -594,7 +610,7 @@ def test_what_somebody_else_compacted_counts() -> None:
     def faster(now_s: float) -> None:
         if now_s == 4.5 * MINUTE_S:
             world.etcd.replica.write_batch(
-                [Command(Kind.COMPACT, rpc.CompactionRequest(revision=5))]
+                [KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=5))]
             )
 
     world.run(11 * MINUTE_S, faster)

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from dqlite_py.kv.counts import ENDS_BYTES, INTERVALS_REMEMBERED, LEAST_REMEMBERED, Counts, Sizes
+from dqlite_py.kv.counts import (
+    MAX_CACHED_RANGE_KEY_BYTES,
+    MAX_CACHED_RANGES,
+    MIN_KEYS_TO_CACHE,
+    KeyCountCache,
+    ResponseSizeCache,
+)
 from dqlite_py.pb import rpc_pb2 as rpc
 
 
 def test_few_intervals_with_short_ends_are_remembered() -> None:
-    counts, sizes = Counts(), Sizes()
-    keys = [b"%d" % number for number in range(2 * INTERVALS_REMEMBERED)]
-    for key in (*keys, bytes(ENDS_BYTES)):
-        counts.note(key, b"z", 1, LEAST_REMEMBERED)
-        sizes.note(rpc.RangeRequest(key=key, range_end=b"z"), 1, 1, 1)
-    for known in ([one[0] for one in counts._known], [one[0] for one in sizes._known]):
-        assert known == keys[INTERVALS_REMEMBERED:]
+    counts, sizes = KeyCountCache(), ResponseSizeCache()
+    keys = [b"%d" % number for number in range(2 * MAX_CACHED_RANGES)]
+    for key in (*keys, bytes(MAX_CACHED_RANGE_KEY_BYTES)):
+        counts.put(key, b"z", 1, MIN_KEYS_TO_CACHE)
+        sizes.put(rpc.RangeRequest(key=key, range_end=b"z"), 1, 1, 1)
+    for known in ([one[0] for one in counts._entries], [one[0] for one in sizes._entries]):
+        assert known == keys[MAX_CACHED_RANGES:]

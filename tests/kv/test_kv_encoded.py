@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.http.grpc.messages import InPieces
+from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.kv import plain_rows, store
-from dqlite_py.kv.encoded import EncodedRange, pair
-from dqlite_py.kv.store import Row
+from dqlite_py.kv.encoded import EncodedRangeResponse, encode_key_value
+from dqlite_py.kv.store import KeyRow
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
@@ -33,7 +33,7 @@ def test_a_pair_has_the_bytes_of_protobuf(version: int, lease: int) -> None:
             lease=lease,
             value=value,
         )
-        encoded = pair(key, created, changed, version, lease, value)
+        encoded = encode_key_value(key, created, changed, version, lease, value)
         assert encoded == message.SerializeToString()
 
 
@@ -48,29 +48,29 @@ def test_sqlite_encodes_as_protobuf_does() -> None:
     expected = rpc.RangeResponse()
     for number, (main, size) in enumerate(product(revisions, sizes)):
         key, lease = b"%03d" % number + b"k" * (size % 900), leases[number % len(leases)]
-        row = Row(
+        row = KeyRow(
             *(key, store.row_id(main, number, 0), main // 2, main // 3 + 1, lease),
             b"v\0\xff" * size,
         )
         row = row._replace(value=(row.value or b"")[:size])
         insert = "INSERT INTO revisions(key, id, create_revision, version, lease, value)"
         list(session.execute(f"{insert} VALUES(?, ?, ?, ?, ?, ?)", row))
-        expected.kvs.append(store.key_value(row))
-    found = plain_rows.encode(
-        session, b"0", b"\0", store.EVERYTHING, limit=1000, most_bytes=1 << 20
+        expected.kvs.append(store.to_key_value(row))
+    found = plain_rows.encode_range(
+        session, b"0", b"\0", store.UNBOUNDED_ID, limit=1000, max_bytes=1 << 20
     )
     assert found == (len(expected.kvs), expected.kvs[-1].key, expected.SerializeToString())
 
 
-@pytest.mark.parametrize("put", [{"lease": -7}, {"value": bytes(plain_rows.MOST_BYTES)}])
+@pytest.mark.parametrize("put", [{"lease": -7}, {"value": bytes(plain_rows.MAX_KEY_VALUE_BYTES)}])
 def test_a_row_that_is_not_plain_is_left_to_python(put: dict[str, Any]) -> None:
     etcd = SingleEtcd()
     etcd.grant(-7)
     etcd.put(b"a", b"1")
     etcd.put(b"b", **put)
     limits = {"limit": 2, "most_bytes": 1 << 20}
-    arguments = (etcd.replica.session, b"a", b"c", store.EVERYTHING)
-    assert plain_rows.encode(*arguments, **limits) is None
+    arguments = (etcd.replica.session, b"a", b"c", store.UNBOUNDED_ID)
+    assert plain_rows.encode_range(*arguments, **limits) is None
     assert etcd.keys(b"a", b"c") == [b"a", b"b"]
 
 
@@ -81,8 +81,8 @@ def test_a_row_that_is_not_plain_among_many_does_not_show(rare: dict[str, Any]) 
     for number in range(900):
         etcd.put(b"%04d" % number, **({"value": b"v" * 300} | (rare if number == 600 else {})))
     request = rpc.RangeRequest(key=b"0", range_end=b"1")
-    found = asyncio.run(etcd.kv.interval(request))
-    assert isinstance(found, EncodedRange)
-    encoded = found.encoded()
-    assert isinstance(encoded, InPieces)
+    found = asyncio.run(etcd.kv.range_encoded(request))
+    assert isinstance(found, EncodedRangeResponse)
+    encoded = found.serialize()
+    assert isinstance(encoded, ChunkedMessage)
     assert rpc.RangeResponse.FromString(b"".join(encoded)) == etcd.range(b"0", b"1")

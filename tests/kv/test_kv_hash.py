@@ -12,10 +12,10 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import hashkv, plain_rows, store
-from dqlite_py.kv.commands import Command, Kind
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.compactor import Compactor
-from dqlite_py.kv.hashkv import CorruptionCheck
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.kv.hashkv import CorruptionChecker
+from dqlite_py.loop.askers import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import Member
 from tests.kit.loop import run_virtual
@@ -102,7 +102,7 @@ def test_a_compaction_between_chunks_counts_for_the_rows_that_are_left(
 ) -> None:
     fill(etcd)
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_ROWS", 2)
-    read = etcd.replica.read_now
+    read = etcd.replica.read_inline
     reads = 0
 
     def compact_before_the_second(query: Any) -> Any:
@@ -113,7 +113,7 @@ def test_a_compaction_between_chunks_counts_for_the_rows_that_are_left(
             etcd.replica.write_batch([compact_to_five(step=True)])
         return read(query)
 
-    etcd.replica.read_now = compact_before_the_second
+    etcd.replica.read_inline = compact_before_the_second
     assert etcd.hash().hash == 1914387855
 
 
@@ -121,14 +121,14 @@ def test_a_compaction_between_chunks_counts_for_the_rows_that_are_left(
 def test_compactions_between_chunks_do_not_show(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """What is answered is the hash of an equal store that was compacted in peace."""
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_ROWS", 1 + seed % 4)
-    monkeypatch.setattr("dqlite_py.kv.compaction.STEP_ROWS", 3)
+    monkeypatch.setattr("dqlite_py.kv.compaction.MIN_STEP_ROWS", 3)
     rng = random.Random(seed)
     etcd, twin = SingleEtcd(), SingleEtcd()
     for _ in range(40):
         key, value, deletes = b"%d" % rng.randrange(6), rng.randbytes(3), rng.random() < 0.3
         for one in (etcd, twin):
             one.delete(key) if deletes else one.put(key, value)
-    read, revision = etcd.replica.read_now, etcd.machine.revision
+    read, revision = etcd.replica.read_inline, etcd.machine.revision
     compacted = 0
 
     def compact_now_and_then(query: Any) -> Any:
@@ -136,13 +136,13 @@ def test_compactions_between_chunks_do_not_show(seed: int, monkeypatch: pytest.M
         if rng.random() < 0.1 and compacted < revision:
             compacted = rng.randint(compacted + 1, revision)
             request = rpc.CompactionRequest(revision=compacted)
-            etcd.replica.write_batch([Command(Kind.COMPACT, request)])
+            etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT, request)])
         if compacted and rng.random() < 0.7:
             request = rpc.CompactionRequest(revision=compacted)
-            etcd.replica.write_batch([Command(Kind.COMPACT_STEP, request)])
+            etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT_STEP, request)])
         return read(query)
 
-    etcd.replica.read_now = compact_now_and_then
+    etcd.replica.read_inline = compact_now_and_then
     found = etcd.hash()
     if found.compact_revision > 0:
         twin.compact_fully(found.compact_revision)
@@ -165,9 +165,9 @@ def test_rows_that_sqlite_encodes_count_as_all_others(monkeypatch: pytest.Monkey
     etcd.machine.revision = mains[-1]
     found = []
     for together in (1, 2, 1000):
-        monkeypatch.setattr("dqlite_py.kv.hashkv._TOGETHER_ROWS", together)
+        monkeypatch.setattr("dqlite_py.kv.hashkv._BATCH_ROWS", together)
         found.append(etcd.hash().hash)
-    monkeypatch.setattr("dqlite_py.kv.plain_rows.changes", lambda *_, **__: None)
+    monkeypatch.setattr("dqlite_py.kv.plain_rows.encode_rows_for_hash", lambda *_, **__: None)
     found.append(etcd.hash().hash)
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_BYTES", 20_000)
     assert found == [etcd.hash().hash] * 4
@@ -191,7 +191,7 @@ def test_how_superseded_rows_are_found_does_not_show(
     change()
     found = set()
     for most in (0, 1000):
-        monkeypatch.setattr("dqlite_py.kv.hashkv._SUPERSEDED_MAX", most)
+        monkeypatch.setattr("dqlite_py.kv.hashkv._MAX_SUPERSEDED_IDS", most)
         found.add(tuple(etcd.hash(etcd.machine.revision - back).hash for back in (0, 3, 9, 19)))
     assert len(found) == 1
 
@@ -203,21 +203,21 @@ def test_a_large_row_does_not_pass_through_all_superseded_ones(
         def __contains__(self, _: object) -> bool:
             raise AssertionError("tens of thousands, for each row")
 
-    found = hashkv._superseded
-    monkeypatch.setattr(hashkv, "_superseded", lambda *args: Ids(found(*args) or ()))
+    found = hashkv._find_superseded
+    monkeypatch.setattr(hashkv, "_find_superseded", lambda *args: Ids(found(*args) or ()))
     etcd = SingleEtcd()
-    etcd.put(b"a", bytes(plain_rows.MOST_BYTES))
+    etcd.put(b"a", bytes(plain_rows.MAX_KEY_VALUE_BYTES))
     etcd.put(b"b")
     etcd.compact_fully(3)
     etcd.put(b"b")
     with_ids = etcd.hash().hash
-    monkeypatch.setattr(hashkv, "_superseded", lambda *_: None)
+    monkeypatch.setattr(hashkv, "_find_superseded", lambda *_: None)
     assert with_ids == etcd.hash().hash
 
 
-def compact_to_five(*, step: bool = False) -> Command:
-    kind = Kind.COMPACT_STEP if step else Kind.COMPACT
-    return Command(kind, rpc.CompactionRequest(revision=5))
+def compact_to_five(*, step: bool = False) -> KvCommand:
+    kind = KvCommandKind.COMPACT_STEP if step else KvCommandKind.COMPACT
+    return KvCommand(kind, rpc.CompactionRequest(revision=5))
 
 
 # --- at compacted revisions -----------------------------------------------------------------------
@@ -243,7 +243,7 @@ def test_a_compacted_revision_answers_what_it_answered_before(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_ROWS", 1 + seed % 4)
-    monkeypatch.setattr("dqlite_py.kv.compaction.STEP_ROWS", 3)
+    monkeypatch.setattr("dqlite_py.kv.compaction.MIN_STEP_ROWS", 3)
     rng = random.Random(seed)
     etcd = SingleEtcd()
     answers: dict[int, rpc.HashKVResponse] = {}
@@ -287,14 +287,14 @@ def test_a_hash_that_can_not_be_stored_does_not_keep_rows_from_going(
     etcd.put(b"a", b"2")
     write = etcd.replica.write
 
-    async def refuses_hashes(command: Command) -> Any:
-        if command.kind is Kind.COMPACT_HASH:
+    async def refuses_hashes(command: KvCommand) -> Any:
+        if command.kind is KvCommandKind.COMPACT_HASH:
             raise errors.LeaderChanged
         return await write(command)
 
     monkeypatch.setattr(etcd.replica, "write", refuses_hashes)
     compact(etcd, etcd.machine.revision)
-    assert etcd.machine.compact_finished == etcd.machine.revision
+    assert etcd.machine.finished_compact_revision == etcd.machine.revision
 
 
 # --- members whose data differs are told from those that are behind -------------------------------
@@ -312,7 +312,7 @@ class Trio:
             etcd.replica.member_id = member
             etcd.replica.members = self.members  # type: ignore[method-assign]
             etcd.replica.call_member = self.call  # type: ignore[method-assign]
-            self.checks[member] = CorruptionCheck(
+            self.checks[member] = CorruptionChecker(
                 etcd.replica, etcd.machine, interval_s=interval_s if member == FIRST else 0.0
             )
 
@@ -339,7 +339,7 @@ class Trio:
         )
 
     def compare(self) -> int:
-        return run_virtual(self.checks[FIRST].compare)
+        return run_virtual(self.checks[FIRST].compare_members)
 
     @property
     def alarms(self) -> frozenset[tuple[int, int]]:
@@ -449,7 +449,7 @@ def test_a_member_that_starts_compares_itself_with_the_others(
     trio.fill()
     if damaged is not None:
         trio.damage(damaged)
-    assert run_virtual(trio.checks[FIRST].differs_from_others) is differs
+    assert run_virtual(trio.checks[FIRST].differs_from_peers) is differs
     assert trio.alarms == frozenset()
 
 
@@ -461,11 +461,11 @@ def test_a_member_that_starts_alone_waits_a_moment_for_the_others() -> None:
 
     async def main() -> bool:
         asyncio.get_running_loop().call_later(1.0, trio.unreachable.clear)
-        return await trio.checks[FIRST].differs_from_others()
+        return await trio.checks[FIRST].differs_from_peers()
 
     assert run_virtual(main)
     trio.unreachable |= {SECOND, THIRD}
-    assert not run_virtual(trio.checks[FIRST].differs_from_others)
+    assert not run_virtual(trio.checks[FIRST].differs_from_peers)
 
 
 def test_a_comparison_takes_no_turns_of_the_servers_own_reads(
@@ -477,9 +477,9 @@ def test_a_comparison_takes_no_turns_of_the_servers_own_reads(
         etcd.put(b"k")
 
         async def read(query: Callable[[Any], Any], etcd: SingleEtcd = etcd) -> Any:
-            askers.append(ASKER.get())
-            return etcd.replica.read_now(query)
+            askers.append(CURRENT_CLIENT.get())
+            return etcd.replica.read_inline(query)
 
         monkeypatch.setattr(etcd.replica, "read", read)
-    assert asyncio.run(trio.checks[FIRST].compare()) == 0
+    assert asyncio.run(trio.checks[FIRST].compare_members()) == 0
     assert set(askers) == set(trio.checks.values())

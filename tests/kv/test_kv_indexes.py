@@ -31,7 +31,7 @@ def keyspace() -> apsw.Connection:
     connection = apsw.Connection(":memory:")
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-    store.create(connection)
+    store.create_tables(connection)
     return connection
 
 
@@ -48,7 +48,7 @@ def some_bytes(random: Random) -> bytes:
 def test_whatever_is_put_an_index_is_as_if_made_anew(expression: str) -> None:
     random, session = Random(expression), keyspace()
     create = f"CREATE INDEX one ON kv ({expression});"
-    indexes.execute(session, create)
+    indexes.execute_index_statement(session, create)
 
     def entries() -> list[tuple[object, ...]]:
         return session.execute("SELECT * FROM index_one").fetchall()
@@ -63,9 +63,9 @@ def test_whatever_is_put_an_index_is_as_if_made_anew(expression: str) -> None:
             session.execute("DELETE FROM revisions WHERE id = ?", (doomed,))
     kept = entries()
     assert len(kept) > 50
-    indexes.execute(session, "DROP INDEX one")
+    indexes.execute_index_statement(session, "DROP INDEX one")
     assert not session.execute("SELECT name FROM sqlite_schema WHERE name LIKE '%one%'").fetchall()
-    indexes.execute(session, create)
+    indexes.execute_index_statement(session, create)
     assert entries() == kept
     session.execute("DELETE FROM revisions")
     assert entries() == []
@@ -101,7 +101,7 @@ def test_whatever_is_put_an_index_is_as_if_made_anew(expression: str) -> None:
 )
 def test_what_could_make_a_put_fail_is_not_indexed(expression: str, reason: str) -> None:
     with pytest.raises(StatementError) as refused:
-        indexes.execute(keyspace(), f"CREATE INDEX one ON kv ({expression}/**/)")
+        indexes.execute_index_statement(keyspace(), f"CREATE INDEX one ON kv ({expression}/**/)")
     assert reason in refused.value.message
 
 
@@ -122,25 +122,25 @@ def test_what_could_make_a_put_fail_is_not_indexed(expression: str, reason: str)
 )
 def test_nothing_else_changes_the_keyspace(sql: str) -> None:
     with pytest.raises(StatementError, match="CREATE INDEX name ON kv"):
-        indexes.execute(keyspace(), sql)
+        indexes.execute_index_statement(keyspace(), sql)
 
 
 def test_names_are_given_once_and_to_no_more_than_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     session = keyspace()
     create = f"CREATE INDEX {{}} ON kv ({NODE})"
-    indexes.execute(session, create.format("i0"))
+    indexes.execute_index_statement(session, create.format("i0"))
     with pytest.raises(StatementError, match="already exists"):
-        indexes.execute(session, create.format("I0"))
-    indexes.execute(session, create.format("IF NOT EXISTS i0"))
-    indexes.execute(session, "DROP INDEX IF EXISTS i1")
+        indexes.execute_index_statement(session, create.format("I0"))
+    indexes.execute_index_statement(session, create.format("IF NOT EXISTS i0"))
+    indexes.execute_index_statement(session, "DROP INDEX IF EXISTS i1")
     with pytest.raises(StatementError, match="no such index: i1"):
-        indexes.execute(session, "DROP INDEX i1")
-    for number in range(1, indexes.INDEXES_MAX):
-        indexes.execute(session, create.format(f"i{number}"))
+        indexes.execute_index_statement(session, "DROP INDEX i1")
+    for number in range(1, indexes.MAX_INDEXES):
+        indexes.execute_index_statement(session, create.format(f"i{number}"))
     with pytest.raises(StatementError, match="16 indexes"):
-        indexes.execute(session, create.format("more"))
-    indexes.execute(session, "DROP INDEX i0")
-    monkeypatch.setattr(indexes, "SCANNED_BYTES_MAX", 1)
+        indexes.execute_index_statement(session, create.format("more"))
+    indexes.execute_index_statement(session, "DROP INDEX i0")
+    monkeypatch.setattr(indexes, "MAX_INDEXABLE_DB_BYTES", 1)
     with pytest.raises(StatementError, match="1 bytes"):
-        indexes.execute(session, create.format("more"))
-    assert len(indexes.load(session)) == indexes.INDEXES_MAX - 1
+        indexes.execute_index_statement(session, create.format("more"))
+    assert len(indexes.load_indexes(session)) == indexes.MAX_INDEXES - 1

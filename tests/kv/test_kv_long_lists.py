@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.http.grpc.messages import InPieces
+from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.kv import ranges
-from dqlite_py.kv.encoded import LongRange
-from dqlite_py.kv.ranges import Measured, Place, Rows
-from dqlite_py.kv.running_lists import RunningList
-from dqlite_py.kv.store import View
+from dqlite_py.kv.encoded import LazyRangeResponse
+from dqlite_py.kv.ranges import EncodedRangeRows, RangeCursor, RangeMeasurement
+from dqlite_py.kv.running_lists import RangePin
+from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import ALL, SingleEtcd
 
@@ -24,32 +24,34 @@ FIRST = {"key": b"0000", "range_end": b"%04d" % SMALL}
 @pytest.fixture
 def etcd(monkeypatch: pytest.MonkeyPatch) -> SingleEtcd:
     """Many small values, of which a part has some ten, and then large ones."""
-    monkeypatch.setattr(ranges, "HELD_BYTES", 1)
-    monkeypatch.setattr(ranges, "CHUNK_BYTES", 1000)
-    monkeypatch.setattr(ranges, "MEASURED_ROWS", 20)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
+    monkeypatch.setattr(ranges, "RANGE_CHUNK_BYTES", 1000)
+    monkeypatch.setattr(ranges, "ROWS_PER_MEASUREMENT", 20)
     etcd = SingleEtcd()
     for number in range(SMALL + LARGE):
         etcd.put(b"%04d" % number, bytes(20 if number < SMALL else 3000))
     return etcd
 
 
-async def parts_of(etcd: SingleEtcd, fields: dict[str, Any]) -> AsyncGenerator[InPieces, None]:
-    found = await etcd.kv.interval(rpc.RangeRequest(**fields), flowing=True)
-    assert isinstance(found, LongRange)
-    return found.encoded().parts
+async def parts_of(
+    etcd: SingleEtcd, fields: dict[str, Any]
+) -> AsyncGenerator[ChunkedMessage, None]:
+    found = await etcd.kv.range_encoded(rpc.RangeRequest(**fields), allow_lazy=True)
+    assert isinstance(found, LazyRangeResponse)
+    return found.serialize().parts
 
 
 def test_the_leader_is_told_of_a_list_before_each_part(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = []
-    goes_on = RunningList.goes_on
+    goes_on = RangePin.renew
 
-    async def telling(running: RunningList, revision: int) -> None:
+    async def telling(running: RangePin, revision: int) -> None:
         told.append(revision)
         await goes_on(running, revision)
 
-    monkeypatch.setattr(RunningList, "goes_on", telling)
+    monkeypatch.setattr(RangePin, "renew", telling)
 
     async def take() -> None:
         told_before = []
@@ -66,14 +68,16 @@ def test_nothing_is_kept_while_the_client_takes_nothing(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read_bytes = []
-    next_rows = ranges.next_rows
+    next_rows = ranges.read_next_rows
 
-    def counted(request: rpc.RangeRequest, place: Place, view: View) -> Rows:
+    def counted(
+        request: rpc.RangeRequest, place: RangeCursor, view: RevisionView
+    ) -> EncodedRangeRows:
         rows = next_rows(request, place, view)
-        read_bytes.append(sum(map(len, rows.pieces)))
+        read_bytes.append(sum(map(len, rows.chunks)))
         return rows
 
-    monkeypatch.setattr(ranges, "next_rows", counted)
+    monkeypatch.setattr(ranges, "read_next_rows", counted)
 
     async def take() -> None:
         parts = await parts_of(etcd, FIRST)
@@ -88,14 +92,16 @@ def test_nothing_is_kept_while_the_client_takes_nothing(
 
 def test_no_key_is_measured_in_vain(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     keys = []
-    measure = ranges.measure
+    measure = ranges.measure_next_rows
 
-    def counted(request: rpc.RangeRequest, place: Place, view: View) -> Measured:
+    def counted(
+        request: rpc.RangeRequest, place: RangeCursor, view: RevisionView
+    ) -> RangeMeasurement:
         found = measure(request, place, view)
-        keys.append(found.sent - place.sent)
+        keys.append(found.keys_sent - place.keys_sent)
         return found
 
-    monkeypatch.setattr(ranges, "measure", counted)
+    monkeypatch.setattr(ranges, "measure_next_rows", counted)
     asyncio.run(parts_of(etcd, FIRST))
     assert sum(keys) == SMALL
     assert all(keys)
@@ -105,9 +111,11 @@ def test_keys_that_changed_often_take_no_more_reads(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = []
-    next_rows = ranges.next_rows
+    next_rows = ranges.read_next_rows
 
-    def counted(request: rpc.RangeRequest, place: Place, view: View) -> Rows:
+    def counted(
+        request: rpc.RangeRequest, place: RangeCursor, view: RevisionView
+    ) -> EncodedRangeRows:
         reads.append(place)
         return next_rows(request, place, view)
 
@@ -117,7 +125,7 @@ def test_keys_that_changed_often_take_no_more_reads(
             pass
         return len(reads)
 
-    monkeypatch.setattr(ranges, "next_rows", counted)
+    monkeypatch.setattr(ranges, "read_next_rows", counted)
     before = asyncio.run(take())
     for _ in range(20):
         for number in range(SMALL):

@@ -8,15 +8,15 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import store
-from dqlite_py.kv.commands import Command, Kind, is_quick
-from dqlite_py.kv.store import EVERYTHING, NewestRows, Row
+from dqlite_py.kv.commands import KvCommand, KvCommandKind, is_quick
+from dqlite_py.kv.store import UNBOUNDED_ID, KeyRow, LatestRowCache
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
 
 KEYS = [b"a", b"b", b"c", b"d"]
 
 
-def random_command(rng: random.Random) -> Command:
+def random_command(rng: random.Random) -> KvCommand:
     key = rng.choice(KEYS)
     put = rpc.PutRequest(key=key, value=rng.randbytes(3), prev_kv=rng.random() < 0.2)
     delete = rpc.DeleteRangeRequest(key=key, range_end=rng.choice((b"", b"", b"\0")))
@@ -29,10 +29,10 @@ def random_command(rng: random.Random) -> Command:
         failure=[rpc.RequestOp(request_delete_range=delete)],
     )
     kinds = [
-        Command(Kind.PUT, put),
-        Command(Kind.PUT, rpc.PutRequest(key=key, lease=99)),  # no such lease: refused
-        Command(Kind.DELETE_RANGE, delete),
-        Command(Kind.TXN, txn),
+        KvCommand(KvCommandKind.PUT, put),
+        KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=key, lease=99)),  # no such lease: refused
+        KvCommand(KvCommandKind.DELETE_RANGE, delete),
+        KvCommand(KvCommandKind.TXN, txn),
     ]
     return rng.choices(kinds, weights=(5, 1, 2, 4))[0]
 
@@ -43,7 +43,7 @@ def test_it_agrees_with_the_tables_whatever_is_done_refused_and_undone(seed: int
     machine, session = etcd.machine, etcd.replica.session
     known = 0
     for _ in range(120):
-        before = machine.mark()
+        before = machine.save_counters()
         session.execute("SAVEPOINT one")
         try:
             machine.execute(session, random_command(rng))
@@ -52,12 +52,12 @@ def test_it_agrees_with_the_tables_whatever_is_done_refused_and_undone(seed: int
             undo = True
         if undo:
             session.execute("ROLLBACK TO one")
-            machine.restore(before)
-            assert machine.mark() == before
+            machine.restore_counters(before)
+            assert machine.save_counters() == before
         session.execute("RELEASE one")
         for key in KEYS:
-            remembered = machine._keys.newest.get(key)
-            row = store.find(session, key, EVERYTHING, with_value=False)
+            remembered = machine._keys.latest_rows.get(key)
+            row = store.find_key(session, key, UNBOUNDED_ID, with_value=False)
             if remembered is not None:
                 known += 1
                 assert row is not None
@@ -66,14 +66,14 @@ def test_it_agrees_with_the_tables_whatever_is_done_refused_and_undone(seed: int
 
 
 def test_it_is_bounded_and_forgets_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "_KEYS_REMEMBERED", 2)
-    rows = NewestRows()
+    monkeypatch.setattr(store, "_MAX_CACHED_KEYS", 2)
+    rows = LatestRowCache()
     for number, key in enumerate((b"a", b"b", b"a", b"c")):
-        rows.note(Row(key, number, 1, 1, 0, None))
+        rows.record(KeyRow(key, number, 1, 1, 0, None))
     assert rows.get(b"a") is None
-    assert rows.get(b"b") == Row(b"b", 1, 1, 1, 0, None)
-    assert rows.get(b"c") == Row(b"c", 3, 1, 1, 0, None)
-    rows.note(Row(b"x" * 1000, 4, 1, 1, 0, None))
+    assert rows.get(b"b") == KeyRow(b"b", 1, 1, 1, 0, None)
+    assert rows.get(b"c") == KeyRow(b"c", 3, 1, 1, 0, None)
+    rows.record(KeyRow(b"x" * 1000, 4, 1, 1, 0, None))
     assert rows.get(b"x" * 1000) is None
 
 
@@ -86,14 +86,14 @@ def test_what_kubernetes_writes_is_quick_and_what_may_take_long_is_not() -> None
     interval = rpc.Compare(key=b"k", range_end=b"l", target=rpc.Compare.MOD)
     nested = rpc.RequestOp(request_txn=rpc.TxnRequest(success=[put]))
 
-    def txn(**fields: list[rpc.RequestOp] | list[rpc.Compare]) -> Command:
-        return Command(Kind.TXN, rpc.TxnRequest(**fields))  # type: ignore[arg-type]
+    def txn(**fields: list[rpc.RequestOp] | list[rpc.Compare]) -> KvCommand:
+        return KvCommand(KvCommandKind.TXN, rpc.TxnRequest(**fields))  # type: ignore[arg-type]
 
-    assert is_quick(Command(Kind.PUT, rpc.PutRequest()))
+    assert is_quick(KvCommand(KvCommandKind.PUT, rpc.PutRequest()))
     assert is_quick(txn(compare=[compare], success=[put], failure=[get]))
     assert not is_quick(txn(compare=[interval], success=[put]))
     for operation in (listing, deleting, nested):
         assert not is_quick(txn(success=[operation]))
         assert not is_quick(txn(failure=[operation]))
     assert not is_quick(txn(success=[put] * 17))
-    assert not is_quick(Command(Kind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")))
+    assert not is_quick(KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")))

@@ -10,9 +10,9 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import committed
-from dqlite_py.kv.committed import MOST_TOGETHER
-from dqlite_py.loop.answers import Answer
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.kv.committed import MAX_READS_PER_BATCH
+from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
 
@@ -23,8 +23,8 @@ class Counted:
     def __init__(self, etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
         self.begun = 0
         self.errors: list[Exception] = []
-        self._read_now = etcd.replica.read_now
-        monkeypatch.setattr(etcd.replica, "read_now", self._counted)
+        self._read_now = etcd.replica.read_inline
+        monkeypatch.setattr(etcd.replica, "read_inline", self._counted)
 
     def _counted(self, query: Callable[[Any], Any]) -> Any:
         self.begun += 1
@@ -42,13 +42,13 @@ def etcd() -> SingleEtcd:
 def counted(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> Counted:
     etcd.put(b"a", b"1")
     etcd.put(b"b", b"2")
-    monkeypatch.setattr(committed, "TURN_S", 60.0)  # however busy the machine is
+    monkeypatch.setattr(committed, "BATCH_TIME_SLICE_S", 60.0)  # however busy the machine is
     return Counted(etcd, monkeypatch)
 
 
-def ask(etcd: SingleEtcd, key: bytes, **fields: Any) -> Answer[rpc.RangeResponse]:
+def ask(etcd: SingleEtcd, key: bytes, **fields: Any) -> Promise[rpc.RangeResponse]:
     answer = etcd.kv.range(rpc.RangeRequest(key=key, serializable=True, **fields))
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, Promise)
     return answer
 
 
@@ -89,11 +89,11 @@ def test_a_linearizable_read_begins_when_the_entry_that_it_waited_for_is_applied
 ) -> None:
     async def main() -> None:
         await ask(etcd, b"a")  # alone
-        passed: Answer[None] = Answer()
-        monkeypatch.setattr(etcd.replica, "barrier", lambda: passed)
+        passed: Promise[None] = Promise()
+        monkeypatch.setattr(etcd.replica, "read_barrier", lambda: passed)
         answer = etcd.kv.range(rpc.RangeRequest(key=b"a"))
         passed.set_result(None)  # amid the applying
-        assert isinstance(answer, Answer)
+        assert isinstance(answer, Promise)
         assert not answer.done()
         assert values([await answer]) == [[b"1"]]
 
@@ -102,7 +102,7 @@ def test_a_linearizable_read_begins_when_the_entry_that_it_waited_for_is_applied
 
 def test_a_crowd_does_not_keep_the_loop_for_itself(etcd: SingleEtcd, counted: Counted) -> None:
     async def main() -> None:
-        answers = [ask(etcd, b"a") for _ in range(2 * MOST_TOGETHER + 1)]
+        answers = [ask(etcd, b"a") for _ in range(2 * MAX_READS_PER_BATCH + 1)]
         turns = 0
         while not answers[-1].done():
             await asyncio.sleep(0)
@@ -118,14 +118,14 @@ def test_a_crowd_does_not_keep_the_loop_for_itself(etcd: SingleEtcd, counted: Co
 def test_reads_that_take_long_leave_the_loop_to_others(
     etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch, few: int
 ) -> None:
-    monkeypatch.setattr(committed, "TURN_S", -1.0)  # each takes longer than a turn
-    monkeypatch.setattr(committed, "FEW", few)
+    monkeypatch.setattr(committed, "BATCH_TIME_SLICE_S", -1.0)  # each takes longer than a turn
+    monkeypatch.setattr(committed, "SLOW_BATCH_MAX_READS", few)
 
     async def main() -> list[rpc.RangeResponse]:
         answers = [ask(etcd, key) for key in (b"a", b"b", b"a")]
         while not answers[0].done():
             await asyncio.sleep(0)
-        assert [one.done() and one.goes_on for one in answers] == [False, few > 0, few > 0]
+        assert [one.done() and one.needs_retry for one in answers] == [False, few > 0, few > 0]
         return [await answer for answer in answers]
 
     assert values(asyncio.run(main())) == [[b"1"], [b"2"], [b"1"]]
@@ -135,14 +135,14 @@ def test_a_client_that_is_behind_is_not_read_for_on_the_loop(
     etcd: SingleEtcd, counted: Counted
 ) -> None:
     async def main() -> None:
-        client = Client()
-        ASKER.set(client)
+        client = ClientState()
+        CURRENT_CLIENT.set(client)
         early = ask(etcd, b"a")
-        client.behind = True
-        ASKER.set(Client())
+        client.reads_paused = True
+        CURRENT_CLIENT.set(ClientState())
         other = ask(etcd, b"b")
         assert values([await other]) == [[b"2"]]
-        assert early.goes_on
+        assert early.needs_retry
 
     asyncio.run(main())
 
@@ -173,7 +173,7 @@ def test_reads_that_are_interrupted_are_made_again(etcd: SingleEtcd, counted: Co
         answers = [ask(etcd, b"a"), ask(etcd, b"b")]
         while not answers[0].done():
             await asyncio.sleep(0)
-        assert all(answer.goes_on for answer in answers)
+        assert all(answer.needs_retry for answer in answers)
         return [await answer for answer in answers]
 
     counted.errors = [errors.ReadInterrupted()]
@@ -206,10 +206,10 @@ def test_reads_wait_for_a_judge_when_users_were_turned_on_meanwhile(
 ) -> None:
     async def main() -> None:
         answer = ask(etcd, b"a")
-        monkeypatch.setattr(etcd.machine.auth, "is_off", False)
+        monkeypatch.setattr(etcd.machine.auth, "is_auth_disabled", False)
         while not answer.done():
             await asyncio.sleep(0)
-        assert answer.goes_on
+        assert answer.needs_retry
 
     asyncio.run(main())
     assert counted.begun == 0

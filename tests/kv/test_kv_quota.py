@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv.quota import Quota, put_cost_bytes, txn_cost_bytes
-from dqlite_py.lease.service import LeaseTables
+from dqlite_py.kv.quota import StorageQuota, put_cost_bytes, txn_cost_bytes
+from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd, op_delete, op_put, op_range, op_txn
 
@@ -26,9 +26,9 @@ class SmallEtcd(SingleEtcd):
         self.limit(self.replica.db_size_bytes + room_bytes)
 
     def limit(self, limit_bytes: int) -> None:
-        quota = Quota(self.replica, self.machine, limit_bytes)
+        quota = StorageQuota(self.replica, self.machine, limit_bytes)
         self.kv._quota = quota
-        self.leases = LeaseTables(self.replica, self.machine, quota)
+        self.leases = LeaseStore(self.replica, self.machine, quota)
 
     def grant_lease(self, lease: int) -> None:
         asyncio.run(self.leases.grant(rpc.LeaseGrantRequest(ID=lease, TTL=60)))
@@ -61,11 +61,11 @@ def test_what_would_reach_the_quota_is_refused_and_what_stays_below_is_not() -> 
 
 def test_what_is_let_through_without_a_look_at_the_database_is_little() -> None:
     replica: Any = SimpleNamespace(db_size_bytes=0)
-    quota = Quota(replica, None, 1 << 30)  # type: ignore[arg-type]
-    assert quota.fits(300)
+    quota = StorageQuota(replica, None, 1 << 30)  # type: ignore[arg-type]
+    assert quota.has_space_for(300)
     replica.db_size_bytes = 1 << 30  # others have filled it
     passed = 0
-    while quota.fits(300):
+    while quota.has_space_for(300):
         passed += 300
     assert passed <= (1 << 30) // 1000
 

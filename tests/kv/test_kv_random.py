@@ -11,9 +11,9 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.kv import leases, validation
 from dqlite_py.kv.compactor import Compactor
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.service import KvService
-from dqlite_py.lease.service import LeaseTables
+from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_model import EtcdModel
 from tests.kit.requests import Request, RequestSource, comparable
@@ -26,11 +26,11 @@ class Pair:
     """The service and the model, asked the same."""
 
     def __init__(self, seed: int) -> None:
-        self.machine = EtcdMachine()
+        self.machine = EtcdStateMachine()
         self.replica = SingleReplica(self.machine)
         self.replica.forwards = seed % 2 == 0
         self.service = KvService(self.replica, self.machine)
-        self.leases = LeaseTables(self.replica, self.machine)
+        self.leases = LeaseStore(self.replica, self.machine)
         self.compactor = Compactor(self.replica, self.machine)
         self.model = EtcdModel()
         self.source = RequestSource(seed)
@@ -68,7 +68,7 @@ class Pair:
             assert list(found.kvs) == list(model.state(revision).values()), revision
         assert dict(self.leases.load(session)) == model.leases
         for lease in model.leases:
-            assert leases.keys(session, lease) == model.lease_keys(lease)
+            assert leases.keys_of_lease(session, lease) == model.lease_keys(lease)
 
 
 async def ask_service(ask: Callable[[Any], Awaitable[Any]], request: Request) -> Any:
@@ -88,10 +88,10 @@ def ask_model(oracle: Callable[[Any], Any], request: Request) -> Any:
 def is_malformed(message: Any) -> bool:
     """Tell whether the request is refused for its shape: the model knows only well-formed ones."""
     checks: dict[type, Callable[[Any], None]] = {
-        rpc.PutRequest: validation.check_put,
-        rpc.RangeRequest: validation.check_range,
-        rpc.DeleteRangeRequest: validation.check_delete_range,
-        rpc.TxnRequest: lambda txn: validation.check_txn(txn, 128),
+        rpc.PutRequest: validation.validate_put,
+        rpc.RangeRequest: validation.validate_range,
+        rpc.DeleteRangeRequest: validation.validate_delete_range,
+        rpc.TxnRequest: lambda txn: validation.validate_txn(txn, 128),
     }
     try:
         checks.get(type(message), lambda _: None)(message)

@@ -11,8 +11,8 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import counts, encoded, ranges, store
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.encoded import EncodedRange, LongRange
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.encoded import EncodedRangeResponse, LazyRangeResponse
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import ALL, SingleEtcd, kv
 
@@ -22,9 +22,9 @@ Range = rpc.RangeRequest
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let clients get every list encoded, in pieces of a few keys."""
-    monkeypatch.setattr(encoded, "PIECE_BYTES", 200)
+    monkeypatch.setattr(encoded, "ENCODED_CHUNK_BYTES", 200)
     monkeypatch.setattr(encoded, "LARGE_VALUE_BYTES", 4)
-    monkeypatch.setattr(counts, "LEAST_REMEMBERED", 1)
+    monkeypatch.setattr(counts, "MIN_KEYS_TO_CACHE", 1)
 
 
 @pytest.fixture
@@ -260,7 +260,7 @@ def test_a_deleted_key_leaves_its_lease(etcd: SingleEtcd) -> None:
 def test_more_changes_than_a_revision_can_number_are_refused_whole(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dqlite_py.kv.store.SUB_LIMIT", 2)
+    monkeypatch.setattr("dqlite_py.kv.store.SUB_REVISION_LIMIT", 2)
     with pytest.raises(errors.RequestTooLarge):
         etcd.delete(**ALL)
     assert etcd.keys(**ALL) == [b"a", b"b", b"c"]
@@ -272,8 +272,8 @@ def pieces_of(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) 
     """Return the pieces; ``between`` is called after each."""
     told: list[Any] = []
 
-    async def tell(piece: EncodedRange) -> None:
-        told.append(rpc.RangeStreamResponse.FromString(piece.streamed()).range_response)
+    async def tell(piece: EncodedRangeResponse) -> None:
+        told.append(rpc.RangeStreamResponse.FromString(piece.serialize_for_stream()).range_response)
         if between is not None:
             await between()
 
@@ -293,8 +293,8 @@ def joined(pieces: list[Any]) -> rpc.RangeResponse:
 
 
 def filled(monkeypatch: pytest.MonkeyPatch, rows: int, size_bytes: int = 1 << 20) -> SingleEtcd:
-    monkeypatch.setattr(ranges, "CHUNK_ROWS", rows)
-    monkeypatch.setattr(ranges, "CHUNK_BYTES", size_bytes)
+    monkeypatch.setattr(ranges, "RANGE_CHUNK_ROWS", rows)
+    monkeypatch.setattr(ranges, "RANGE_CHUNK_BYTES", size_bytes)
     etcd = SingleEtcd()
     for number in range(10):
         etcd.put(b"k/%d" % number, b"v" * number)
@@ -340,8 +340,8 @@ def test_pieces_make_up_the_answer_of_a_range(
 def test_random_stores_and_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(40):
         rng = random.Random(seed)
-        monkeypatch.setattr(ranges, "CHUNK_ROWS", rng.randrange(1, 8))
-        monkeypatch.setattr(ranges, "CHUNK_BYTES", rng.choice([1, 300, 1 << 20]))
+        monkeypatch.setattr(ranges, "RANGE_CHUNK_ROWS", rng.randrange(1, 8))
+        monkeypatch.setattr(ranges, "RANGE_CHUNK_BYTES", rng.choice([1, 300, 1 << 20]))
         etcd = SingleEtcd()
         for _ in range(40):
             key = b"%d" % rng.randrange(30)
@@ -385,12 +385,12 @@ def test_compaction_ends_a_stream_of_what_it_takes(monkeypatch: pytest.MonkeyPat
     etcd = filled(monkeypatch, 2)
     told: list[Any] = []
 
-    async def tell(piece: EncodedRange) -> None:
+    async def tell(piece: EncodedRangeResponse) -> None:
         told.append(piece)
         await etcd.kv.put(rpc.PutRequest(key=b"k/9"))
         compaction = rpc.CompactionRequest(revision=etcd.kv.revision)
         await etcd.kv.compact(compaction)
-        await etcd.replica.write(Command(Kind.COMPACT_STEP, compaction))
+        await etcd.replica.write(KvCommand(KvCommandKind.COMPACT_STEP, compaction))
 
     request = rpc.RangeRequest(key=b"k/", range_end=b"k0")
     with pytest.raises(errors.Compacted):
@@ -425,12 +425,12 @@ def taken(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> r
     """Return the answer; ``between`` is called after each piece of a long one."""
 
     async def take() -> bytes:
-        found = await etcd.kv.interval(request, flowing=True)
+        found = await etcd.kv.range_encoded(request, allow_lazy=True)
         if isinstance(found, rpc.RangeResponse):
             return found.SerializeToString()
-        if not isinstance(found, LongRange):
-            return b"".join(found.encoded())
-        message = found.encoded()
+        if not isinstance(found, LazyRangeResponse):
+            return b"".join(found.serialize())
+        message = found.serialize()
         pieces = []
         async for part in message.parts:
             pieces += part
@@ -448,15 +448,15 @@ def test_a_long_answer_is_that_of_a_short_one(
     monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], held: int
 ) -> None:
     etcd = filled(monkeypatch, 2)
-    monkeypatch.setattr(ranges, "HELD_BYTES", held)
-    monkeypatch.setattr(ranges, "MEASURED_ROWS", 2)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", held)
+    monkeypatch.setattr(ranges, "ROWS_PER_MEASUREMENT", 2)
     assert taken(etcd, rpc.RangeRequest(**fields)) == etcd.range(**fields)
 
 
 def test_the_length_of_a_long_answer_is_known_before(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(5)
-    monkeypatch.setattr(ranges, "HELD_BYTES", 1)
-    monkeypatch.setattr(ranges, "MEASURED_ROWS", 7)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
+    monkeypatch.setattr(ranges, "ROWS_PER_MEASUREMENT", 7)
     etcd = SingleEtcd()
     sizes = [0, 1, 100, 127, 128, 129, 16_000, 16_383, 16_384, 70_000]
     for lease in (1, 1 << 40, (1 << 63) - 1):
@@ -474,8 +474,10 @@ def test_a_list_that_comes_again_is_measured_by_its_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """``taken`` holds the length that was told against what came."""
-    monkeypatch.setattr(ranges, "HELD_BYTES", 1)
-    monkeypatch.setattr("dqlite_py.kv.counts.DEARER", 0.01)  # however many these are
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
+    monkeypatch.setattr(
+        "dqlite_py.kv.counts.CHANGE_TO_KEY_COST_RATIO", 0.01
+    )  # however many these are
     rng, etcd = random.Random(seed), SingleEtcd()
 
     def change(times: int) -> None:
@@ -487,7 +489,7 @@ def test_a_list_that_comes_again_is_measured_by_its_changes(
     requests = [{"key": b"1", "range_end": end, "keys_only": seed == 1} for end in (b"3", b"\0")]
     for fields in requests:
         assert taken(etcd, Range(**fields)) == etcd.range(**fields)
-    monkeypatch.delattr(ranges, "measure")
+    monkeypatch.delattr(ranges, "measure_next_rows")
     for _ in range(5):
         change(rng.randrange(12))
         for fields in requests:
@@ -497,7 +499,7 @@ def test_a_list_that_comes_again_is_measured_by_its_changes(
 
 def test_a_long_answer_is_of_one_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 2)
-    monkeypatch.setattr(ranges, "HELD_BYTES", 1)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     before = etcd.range(**ALL)
 
     async def write() -> None:
@@ -512,7 +514,7 @@ def test_a_long_answer_goes_on_until_compaction_takes_its_rows(
     monkeypatch: pytest.MonkeyPatch, rows_go: bool
 ) -> None:
     etcd = filled(monkeypatch, 2)
-    monkeypatch.setattr(ranges, "HELD_BYTES", 1)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     before = etcd.range(**ALL)
 
     async def write() -> None:
@@ -520,7 +522,7 @@ def test_a_long_answer_goes_on_until_compaction_takes_its_rows(
         request = rpc.CompactionRequest(revision=etcd.kv.revision)
         await etcd.kv.compact(request)
         if rows_go:
-            await etcd.replica.write(Command(Kind.COMPACT_STEP, request))
+            await etcd.replica.write(KvCommand(KvCommandKind.COMPACT_STEP, request))
 
     if rows_go:
         with pytest.raises(errors.Compacted):
@@ -533,12 +535,12 @@ def test_a_list_that_compaction_overtakes_before_it_is_sent_is_read_anew(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     etcd = filled(monkeypatch, 2)
-    monkeypatch.setattr(ranges, "HELD_BYTES", 1)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
 
     def overtaken(*_: Any) -> Any:
         raise errors.Compacted
 
-    monkeypatch.setattr(ranges, "measure", overtaken)
+    monkeypatch.setattr(ranges, "measure_next_rows", overtaken)
     assert taken(etcd, Range(**ALL)) == etcd.range(**ALL)
     with pytest.raises(errors.Compacted):
         taken(etcd, Range(**ALL, revision=etcd.kv.revision))
@@ -550,7 +552,7 @@ def test_a_count_that_is_reckoned_on_is_the_one_counted_anew(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     rng = random.Random(seed)
-    monkeypatch.setattr(counts, "DEARER", rng.choice([0.01, 0.5, 4]))
+    monkeypatch.setattr(counts, "CHANGE_TO_KEY_COST_RATIO", rng.choice([0.01, 0.5, 4]))
     etcd, compacted = SingleEtcd(), 0
     for _ in range(300):
         key = b"%02d" % rng.randrange(50)
@@ -567,8 +569,8 @@ def test_a_count_that_is_reckoned_on_is_the_one_counted_anew(
             asked = Range(key=b"1", range_end=rng.choice([b"3", b"\0"]), revision=revision)
             asked.count_only = True
             session = etcd.replica.session
-            bound = store.bound(revision or etcd.kv.revision)
-            counted = store.count(session, asked.key, asked.range_end, bound)
+            bound = store.row_id_bound(revision or etcd.kv.revision)
+            counted = store.count_keys(session, asked.key, asked.range_end, bound)
             assert taken(etcd, asked).count == counted
 
 
@@ -606,18 +608,18 @@ def test_each_page_of_a_list_counts_what_was_left_at_its_revision(etcd: SingleEt
 
 @pytest.mark.parametrize("held", [1, 1 << 20])
 def test_a_list_in_pages_is_counted_once(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
-    monkeypatch.setattr(ranges, "HELD_BYTES", held)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", held)
     etcd = SingleEtcd()
     for number in range(20):
         etcd.put(b"p/%03d" % number)
     counted = []
-    count = store.count
+    count = store.count_keys
 
     def noted(*arguments: Any) -> int:
         counted.append(arguments)
         return count(*arguments)
 
-    monkeypatch.setattr(store, "count", noted)
+    monkeypatch.setattr(store, "count_keys", noted)
     start, left, more = b"p/", 20, True
     while more:
         page = taken(etcd, Range(key=start, range_end=b"p0", limit=6, revision=21))
@@ -628,17 +630,17 @@ def test_a_list_in_pages_is_counted_once(monkeypatch: pytest.MonkeyPatch, held: 
 
 def test_a_list_that_is_surely_long_is_not_read_in_vain(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 100)
-    monkeypatch.setattr(ranges, "FIRST_ROWS", 2)
-    monkeypatch.setattr(ranges, "HELD_BYTES", 100)
+    monkeypatch.setattr(ranges, "SIZE_SAMPLE_ROWS", 2)
+    monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 100)
     read: list[int] = []
-    read_on = ranges._read_on
+    read_on = ranges._scan
 
     def noted(*arguments: Any) -> Any:
         found = read_on(*arguments)
-        read.append(found.sent)
+        read.append(found.keys_sent)
         return found
 
-    monkeypatch.setattr(ranges, "_read_on", noted)
+    monkeypatch.setattr(ranges, "_scan", noted)
     request = rpc.RangeRequest(key=b"k/", range_end=b"k0")
     assert len(taken(etcd, request).kvs) == 9
     assert read == [2, 9]  # the first two, and all when they are sent

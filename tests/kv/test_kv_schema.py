@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.kv import store
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.machine import EtcdStateMachine
 from tests.kit.single_replica import SingleReplica
 
 
 def plan(statement: str) -> str:
-    session = SingleReplica(EtcdMachine()).session
+    session = SingleReplica(EtcdStateMachine()).session
     bindings = (1,) * statement.count("?")
     rows = session.execute("EXPLAIN QUERY PLAN " + statement, bindings)
     return "; ".join(row[3] for row in rows)
@@ -32,16 +32,16 @@ def test_ids_order_by_main_then_sub() -> None:
     ids = [
         store.row_id(main, sub, tombstone)
         for main in (1, 2)
-        for sub in (0, 1, store.SUB_LIMIT - 1)
+        for sub in (0, 1, store.SUB_REVISION_LIMIT - 1)
         for tombstone in (0, 1)
     ]
     assert ids == sorted(set(ids))
-    assert store.bound(1) > ids[5]
-    assert store.bound(1) <= ids[6]
+    assert store.row_id_bound(1) > ids[5]
+    assert store.row_id_bound(1) <= ids[6]
 
 
 def test_a_fresh_store_is_at_revision_one_and_never_compacted() -> None:
-    machine = EtcdMachine()
+    machine = EtcdStateMachine()
     SingleReplica(machine)
     assert (machine.revision, machine.compact_revision) == (1, -1)
     assert machine.has_schema

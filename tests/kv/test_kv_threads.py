@@ -12,10 +12,10 @@ from typing import Any
 import apsw
 
 from dqlite_py.kv import ranges
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.committed import CommittedReader, Overtaken
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.store import View
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.committed import CommittedReader, CompactedDuringRead
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import ALL, op_delete, op_put
 
@@ -24,12 +24,12 @@ DEPTH = 2  # batches whose rows are readable before they count as committed
 FIRST = 2  # the revision of the first batch
 
 
-def batch(number: int) -> Command:
+def batch(number: int) -> KvCommand:
     """Each revision says itself in two keys, and moves a third through life and death."""
     value = b"%d" % number
     third = op_delete(b"c") if number % 2 else op_put(b"c", value)
-    return Command(
-        Kind.TXN, rpc.TxnRequest(success=[op_put(b"a", value), op_put(b"b", value), third])
+    return KvCommand(
+        KvCommandKind.TXN, rpc.TxnRequest(success=[op_put(b"a", value), op_put(b"b", value), third])
     )
 
 
@@ -42,13 +42,13 @@ def expected(number: int) -> list[tuple[bytes, bytes]]:
 class Store:
     def __init__(self, path: Path) -> None:
         self.path = str(path)
-        self.machine = EtcdMachine()
+        self.machine = EtcdStateMachine()
         self.session = self.connect()
         list(self.session.execute("PRAGMA journal_mode=WAL"))
         list(self.session.execute("PRAGMA synchronous=OFF"))
         with self.session:
             self.machine.open(self.session)
-        self.notes: deque[bytes] = deque([self.machine.note()])
+        self.notes: deque[bytes] = deque([self.machine.entry_metadata()])
         self.apply(0)
 
     def connect(self) -> apsw.Connection:
@@ -56,31 +56,31 @@ class Store:
         connection.set_busy_timeout(10_000)
         return connection
 
-    def run(self, command: Command) -> None:
+    def run(self, command: KvCommand) -> None:
         with self.session:
             self.machine.execute(self.session, command)
-        self.notes.append(self.machine.note())
+        self.notes.append(self.machine.entry_metadata())
 
     def apply(self, depth: int) -> None:
         while len(self.notes) > depth:
             note = self.notes.popleft()
             self.machine.before_apply(note)
-            self.machine.applied(1, note)
+            self.machine.on_applied(1, note)
 
     def compact(self) -> None:
         self.apply(0)
         request = rpc.CompactionRequest(revision=self.machine.revision)
-        self.run(Command(Kind.COMPACT, request))
+        self.run(KvCommand(KvCommandKind.COMPACT, request))
         self.apply(0)
-        self.run(Command(Kind.COMPACT_STEP, request))
+        self.run(KvCommand(KvCommandKind.COMPACT_STEP, request))
 
 
 def read_until(store: Store, stopped: threading.Event, failures: list[Any]) -> None:
     reader = CommittedReader(None, store.machine)  # type: ignore[arg-type]
     session = store.connect()
 
-    def look(view: View) -> rpc.RangeResponse:
-        return ranges.execute(rpc.RangeRequest(**ALL), view)
+    def look(view: RevisionView) -> rpc.RangeResponse:
+        return ranges.execute_range(rpc.RangeRequest(**ALL), view)
 
     last = 0
     while not stopped.is_set() and not failures:
@@ -88,7 +88,7 @@ def read_until(store: Store, stopped: threading.Event, failures: list[Any]) -> N
             revision = store.machine.revision
             with session:
                 response = reader._run(look, revision, session)
-        except Overtaken:
+        except CompactedDuringRead:
             continue
         revision = response.header.revision
         found = [(one.key, one.value) for one in response.kvs]
@@ -141,7 +141,7 @@ def test_a_read_claims_no_revision_that_came_after_its_snapshot(tmp_path: Path) 
     reader = CommittedReader(LateReplica(store), store.machine)  # type: ignore[arg-type]
     response = asyncio.run(
         reader.read(
-            lambda view: ranges.execute(rpc.RangeRequest(**ALL), view),
+            lambda view: ranges.execute_range(rpc.RangeRequest(**ALL), view),
             inline=False,
         )
     )

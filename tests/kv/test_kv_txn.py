@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv.commands import Kind
+from dqlite_py.kv.commands import KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import ALL, SingleEtcd, kv, op_delete, op_put, op_range, op_txn
 
@@ -180,7 +180,7 @@ def test_what_kubernetes_writes_is_answered_as_all_transactions_are(
         compare = Compare(key=b"a", target=Compare.MOD, mod_revision=seen)
         put, read = op_put(b"a", value=b"2", **fields), op_range(b"a")
         answer = etcd.txn(compare=[compare, *more], success=[put], failure=[read])
-        found.append((answer, etcd.range(b"a"), etcd.machine.activity))
+        found.append((answer, etcd.range(b"a"), etcd.machine.operation_counts))
     assert found[0] == found[1]
     assert found[0][0].succeeded == (seen == 2)
 
@@ -289,4 +289,4 @@ def test_it_is_serializable_only_if_every_range_is(etcd: SingleEtcd) -> None:
 def test_a_nested_transaction_passes_through_the_log(etcd: SingleEtcd) -> None:
     etcd.replica.written.clear()
     etcd.txn(success=[op_txn(success=[op_range(b"a")])])
-    assert [command.kind for command in etcd.replica.written] == [Kind.TXN]
+    assert [command.kind for command in etcd.replica.written] == [KvCommandKind.TXN]

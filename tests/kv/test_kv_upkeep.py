@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.kv.upkeep import Upkeep
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.upkeep import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import SingleEtcd
@@ -21,14 +21,14 @@ class Kept(SingleEtcd):
 
     def __init__(self) -> None:
         super().__init__()
-        self.upkeep = Upkeep(self.replica, self.machine, cluster_version="3.6.0")
+        self.upkeep = KeyspaceMaintenance(self.replica, self.machine, cluster_version="3.6.0")
 
     def downgrade(self, action: int, version: str = "") -> rpc.DowngradeResponse:
         request = rpc.DowngradeRequest(action=action, version=version)  # type: ignore[arg-type]
         return asyncio.run(self.upkeep.downgrade(request))
 
     def digest(self) -> int:
-        return asyncio.run(self.upkeep.hash()).hash
+        return asyncio.run(self.upkeep.hash_database()).hash
 
     def fill_and_empty(self, keys: int) -> None:
         for number in range(keys):
@@ -53,7 +53,9 @@ def test_free_pages_are_given_back_in_steps_and_nothing_is_lost() -> None:
     run_virtual(etcd.upkeep.defragment)
     after = etcd.replica.status()
     assert after.db_size_bytes == after.db_size_in_use_bytes < before.db_size_bytes // 10
-    steps = [command for command in etcd.replica.written if command.kind is Kind.DEFRAGMENT_STEP]
+    steps = [
+        command for command in etcd.replica.written if command.kind is KvCommandKind.DEFRAGMENT_STEP
+    ]
     assert len(steps) > 1
     assert etcd.hash().hash == digest
     assert etcd.range(b"left").kvs[0].value == b"over"
@@ -64,7 +66,7 @@ def test_requests_get_in_between_the_steps() -> None:
     etcd = Kept()
     etcd.fill_and_empty(600)
 
-    async def main() -> list[Kind]:
+    async def main() -> list[KvCommandKind]:
         defragmenting = asyncio.ensure_future(etcd.upkeep.defragment())
         first = len(etcd.replica.written)
         while not defragmenting.done():
@@ -74,8 +76,11 @@ def test_requests_get_in_between_the_steps() -> None:
         return [command.kind for command in etcd.replica.written[first:]]
 
     kinds = run_virtual(main)
-    first, last = (kinds.index(Kind.DEFRAGMENT_STEP), -1 - kinds[::-1].index(Kind.DEFRAGMENT_STEP))
-    assert Kind.PUT in kinds[first:last]
+    first, last = (
+        kinds.index(KvCommandKind.DEFRAGMENT_STEP),
+        -1 - kinds[::-1].index(KvCommandKind.DEFRAGMENT_STEP),
+    )
+    assert KvCommandKind.PUT in kinds[first:last]
 
 
 def test_where_nothing_is_free_nothing_is_written() -> None:
@@ -158,7 +163,9 @@ def test_a_downgrade_is_under_way_until_it_is_cancelled() -> None:
 
 def test_two_that_begin_at_once_begin_one() -> None:
     etcd = Kept()
-    command = Command(Kind.DOWNGRADE, rpc.DowngradeRequest(action=ENABLE, version="3.5.0"))
+    command = KvCommand(
+        KvCommandKind.DOWNGRADE, rpc.DowngradeRequest(action=ENABLE, version="3.5.0")
+    )
     results: list[Any] = etcd.replica.write_batch([command, command])
     assert isinstance(results[0], rpc.DowngradeResponse)
     assert isinstance(results[1], errors.DowngradeInProgress)
@@ -168,8 +175,8 @@ def test_two_that_begin_at_once_begin_one() -> None:
 def test_a_downgrade_is_known_after_a_restart() -> None:
     etcd = Kept()
     etcd.downgrade(ENABLE, "3.5.0")
-    machine = EtcdMachine()
-    machine.reloaded(etcd.replica.session)
+    machine = EtcdStateMachine()
+    machine.reload_state(etcd.replica.session)
     assert machine.downgrade_target == etcd.machine.downgrade_target != 0
     etcd.replica.gain_leadership()  # the writer's counters come from the tables
     with pytest.raises(errors.DowngradeInProgress):
@@ -187,7 +194,7 @@ def test_the_hash_of_everything_is_that_of_equal_stores_and_notices_any_table() 
     for etcd in (one, other):
         etcd.put(b"k", b"v")
     assert one.digest() == other.digest()
-    assert asyncio.run(one.upkeep.hash()).header.revision == 2
+    assert asyncio.run(one.upkeep.hash_database()).header.revision == 2
     seen = {one.digest()}
     one.put(b"k", b"w")
     seen.add(one.digest())

@@ -9,20 +9,20 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import commands
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import History
+from dqlite_py.watch.history import HistoryReader
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import ALL, SingleEtcd, op_put
 
 
-def put(key: bytes, **fields: Any) -> Command:
-    return Command(Kind.PUT, rpc.PutRequest(key=key, **fields))
+def put(key: bytes, **fields: Any) -> KvCommand:
+    return KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=key, **fields))
 
 
-def grant(lease: int) -> Command:
-    return Command(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=60))
+def grant(lease: int) -> KvCommand:
+    return KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=60))
 
 
 @pytest.fixture
@@ -32,12 +32,12 @@ def etcd() -> SingleEtcd:
     return etcd
 
 
-def speculate(etcd: SingleEtcd, *commands: Command) -> bytes:
+def speculate(etcd: SingleEtcd, *commands: KvCommand) -> bytes:
     """Execute commands so that their rows are readable but not committed; return the note."""
     session = etcd.replica.session
     for command in commands:
         etcd.machine.execute(session, command)
-    return etcd.machine.note()
+    return etcd.machine.entry_metadata()
 
 
 def test_speculation_is_invisible_until_applied(etcd: SingleEtcd) -> None:
@@ -53,13 +53,13 @@ def test_speculation_is_invisible_until_applied(etcd: SingleEtcd) -> None:
         etcd.range(b"b", revision=3)
     etcd.machine.before_apply(note)
     assert etcd.keys(**ALL) == [b"a"]
-    etcd.machine.applied(9, note)
+    etcd.machine.on_applied(9, note)
     assert etcd.keys(**ALL) == [b"a", b"b"]
 
 
 def test_a_speculative_compact_revision_hides_nothing(etcd: SingleEtcd) -> None:
     etcd.put(b"a")
-    note = speculate(etcd, Command(Kind.COMPACT, rpc.CompactionRequest(revision=3)))
+    note = speculate(etcd, KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=3)))
     assert etcd.keys(b"a", revision=2) == [b"a"]
     etcd.machine.before_apply(note)
     with pytest.raises(errors.Compacted):
@@ -68,13 +68,13 @@ def test_a_speculative_compact_revision_hides_nothing(etcd: SingleEtcd) -> None:
 
 def test_rows_are_not_deleted_under_a_speculative_compact_revision(etcd: SingleEtcd) -> None:
     etcd.put(b"a")
-    note = speculate(etcd, Command(Kind.COMPACT, rpc.CompactionRequest(revision=3)))
-    step = Command(Kind.COMPACT_STEP, rpc.CompactionRequest(revision=3))
+    note = speculate(etcd, KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=3)))
+    step = KvCommand(KvCommandKind.COMPACT_STEP, rpc.CompactionRequest(revision=3))
     with pytest.raises(errors.FutureRevision):
         speculate(etcd, step)
     assert etcd.keys(b"a", revision=2) == [b"a"]
     etcd.machine.before_apply(note)
-    etcd.machine.applied(9, note)
+    etcd.machine.on_applied(9, note)
     speculate(etcd, step)
 
 
@@ -90,16 +90,18 @@ def test_compaction_keeps_what_was_overwritten_only_after_its_revision(etcd: Sin
 
 def test_a_read_whose_snapshot_lacks_rows_is_refused_or_run_again(etcd: SingleEtcd) -> None:
     """Between choosing the revision and fixing the snapshot, compaction may go past it."""
-    read, pending = etcd.replica.read_now, []
+    read, pending = etcd.replica.read_inline, []
 
     def overtaken_once(query: Any) -> Any:
         committed = etcd.machine.revision
         if not pending:
             pending.append(True)
             etcd.replica.write_batch([put(b"a", value=b"2"), put(b"a", value=b"3")])
-            etcd.replica.write_batch([Command(Kind.COMPACT, rpc.CompactionRequest(revision=4))])
             etcd.replica.write_batch(
-                [Command(Kind.COMPACT_STEP, rpc.CompactionRequest(revision=4))]
+                [KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=4))]
+            )
+            etcd.replica.write_batch(
+                [KvCommand(KvCommandKind.COMPACT_STEP, rpc.CompactionRequest(revision=4))]
             )
             etcd.machine.revision = committed  # as sampled a moment ago
             try:
@@ -108,7 +110,7 @@ def test_a_read_whose_snapshot_lacks_rows_is_refused_or_run_again(etcd: SingleEt
                 etcd.machine.revision = 4
         return read(query)
 
-    etcd.replica.read_now = overtaken_once  # type: ignore[method-assign]
+    etcd.replica.read_inline = overtaken_once  # type: ignore[method-assign]
 
     async def main() -> rpc.RangeResponse:
         return await etcd.kv.range(rpc.RangeRequest(key=b"a"))
@@ -130,61 +132,65 @@ def test_restoring_a_mark_undoes_every_counter(etcd: SingleEtcd) -> None:
     raised = rpc.AlarmRequest(
         action=rpc.AlarmRequest.ACTIVATE, memberID=2**64 - 1, alarm=rpc.CORRUPT
     )
-    before = machine.mark()
+    before = machine.save_counters()
     with pytest.raises(RuntimeError), session:
         for command in (
             put(b"x"),
             grant(4),
-            Command(Kind.COMPACT, rpc.CompactionRequest(revision=2)),
-            Command(Kind.ALARM, raised),
+            KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=2)),
+            KvCommand(KvCommandKind.ALARM, raised),
         ):
             machine.execute(session, command)
         raise RuntimeError
-    machine.restore(before)
-    assert machine.mark() == before
-    assert commands.decode_note(machine.note()) == commands.Note(2, -1, -1)
+    machine.restore_counters(before)
+    assert machine.save_counters() == before
+    assert commands.decode_kv_metadata(machine.entry_metadata()) == commands.KvEntryMetadata(
+        2, -1, -1
+    )
 
 
 def test_subscribers_hear_of_committed_changes_in_order(etcd: SingleEtcd) -> None:
     heard: list[Any] = []
-    etcd.machine.subscribe(heard.append)
+    etcd.machine.subscribe_revision(heard.append)
     etcd.machine.subscribe_leases(heard.append)
     etcd.replica.write_batch([put(b"x"), grant(5), grant(6), put(b"y", lease=5)])
     etcd.revoke(5)
     etcd.delete(b"nothing")
-    assert heard == [4, ((5, 60), (6, 60)), 5, ((5, commands.REVOKED),)]
+    assert heard == [4, ((5, 60), (6, 60)), 5, ((5, commands.REVOKED_TTL),)]
 
 
 def test_too_many_lease_changes_for_a_note_say_so_to_other_members(etcd: SingleEtcd) -> None:
     heard: list[Any] = []
     etcd.machine.subscribe_leases(heard.append)
-    many = range(1, commands.MOST_LEASES + 2)
+    many = range(1, commands.MAX_LISTED_LEASES + 2)
     etcd.replica.write_batch([grant(lease) for lease in many])
     assert heard == [tuple((lease, 60) for lease in many)]  # who made the batch knows them all
-    note = commands.Note(etcd.machine.revision, -1, -1, leases=None)
-    etcd.machine.applied(1, commands.encode_note(note))
+    note = commands.KvEntryMetadata(etcd.machine.revision, -1, -1, leases=None)
+    etcd.machine.on_applied(1, commands.encode_kv_metadata(note))
     assert heard[1:] == [None]
 
 
 def test_the_largest_note_fits() -> None:
     alarms = frozenset((2**64 - 1 - member, 2) for member in range(30))
-    leases = tuple((2**63 - 1 - lease, 9_000_000_000) for lease in range(commands.MOST_LEASES))
-    note = commands.Note(2**40, 2**40 - 1, -1, leases, alarms)
-    assert len(commands.encode_note(note)) <= 1024
-    assert commands.decode_note(commands.encode_note(note)) == note
+    leases = tuple(
+        (2**63 - 1 - lease, 9_000_000_000) for lease in range(commands.MAX_LISTED_LEASES)
+    )
+    note = commands.KvEntryMetadata(2**40, 2**40 - 1, -1, leases, alarms)
+    assert len(commands.encode_kv_metadata(note)) <= 1024
+    assert commands.decode_kv_metadata(commands.encode_kv_metadata(note)) == note
     with pytest.raises(ValueError, match="version"):
-        commands.decode_note(b"\xff" + commands.encode_note(note)[1:])
+        commands.decode_kv_metadata(b"\xff" + commands.encode_kv_metadata(note)[1:])
 
 
 def test_another_member_takes_everything_from_the_tables(etcd: SingleEtcd) -> None:
     etcd.grant(5)
     etcd.compact(2)
-    machine = EtcdMachine()
+    machine = EtcdStateMachine()
     heard: list[Any] = []
-    machine.subscribe(heard.append)
+    machine.subscribe_revision(heard.append)
     machine.subscribe_leases(heard.append)
     assert not machine.has_schema
-    machine.reloaded(etcd.replica.session)
+    machine.reload_state(etcd.replica.session)
     assert (machine.revision, machine.compact_revision, machine.has_schema) == (2, 2, True)
     assert heard == [2, None]
 
@@ -199,7 +205,7 @@ def test_a_member_without_tables_waits_for_a_leader_even_for_local_reads(
         barriers.append(1)
         etcd.machine.has_schema = True
 
-    monkeypatch.setattr(etcd.replica, "barrier", barrier)
+    monkeypatch.setattr(etcd.replica, "read_barrier", barrier)
     etcd.range(b"a", serializable=True)
     assert barriers
 
@@ -252,8 +258,8 @@ def test_history_names_changes_in_order_and_what_they_replaced(etcd: SingleEtcd)
     etcd.put(b"b", b"1")
     etcd.txn(success=[op_put(b"a", b"2"), op_put(b"c")])
     etcd.delete(b"a", b"c")
-    history, session = History(), etcd.replica.session
-    events = list(history.changes(session, b"\0", b"\0", 3, 5))
+    history, session = HistoryReader(), etcd.replica.session
+    events = list(history.read_events(session, b"\0", b"\0", 3, 5))
     assert [(one.revision, one.key, one.type) for one in events] == [
         (3, b"b", 0),
         (4, b"a", 0),
@@ -261,7 +267,7 @@ def test_history_names_changes_in_order_and_what_they_replaced(etcd: SingleEtcd)
         (5, b"a", 1),
         (5, b"b", 1),
     ]
-    before = [history.previous(session, one.key, one.revision) for one in events]
+    before = [history.previous_key_value(session, one.key, one.revision) for one in events]
     assert [one and one.value for one in before] == [None, b"", None, b"2", b"1"]
 
 
@@ -272,7 +278,7 @@ def test_history_names_changes_in_order_and_what_they_replaced(etcd: SingleEtcd)
 def test_history_of_an_interval(etcd: SingleEtcd, key: bytes, end: bytes, found: list[int]) -> None:
     etcd.put(b"b")
     etcd.put(b"c")
-    events = History().changes(etcd.replica.session, key, end, 1, 4)
+    events = HistoryReader().read_events(etcd.replica.session, key, end, 1, 4)
     assert [one.revision for one in events] == found
 
 
@@ -280,10 +286,10 @@ def test_history_starts_at_the_compact_revision_at_the_earliest(etcd: SingleEtcd
     etcd.delete(b"a")
     etcd.put(b"b")
     etcd.compact_fully(3)
-    history, session = History(), etcd.replica.session
+    history, session = HistoryReader(), etcd.replica.session
     with pytest.raises(errors.Compacted):
-        history.floor(session, 2)
-    assert history.floor(session, 3) == 3
-    events = list(history.changes(session, b"\0", b"\0", 3, 4))
+        history.oldest_complete_revision(session, 2)
+    assert history.oldest_complete_revision(session, 3) == 3
+    events = list(history.read_events(session, b"\0", b"\0", 3, 4))
     assert [(one.revision, one.type) for one in events] == [(3, 1), (4, 0)]
-    assert history.previous(session, b"a", 3) is None
+    assert history.previous_key_value(session, b"a", 3) is None

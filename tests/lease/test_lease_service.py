@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.machine import EtcdMachine
-from dqlite_py.lease.service import LeaseService, LeaseTables
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.loop import run_virtual
 from tests.kit.single_replica import SingleReplica
@@ -22,13 +22,13 @@ class Leases:
     """A lease service with short calls."""
 
     def __init__(self) -> None:
-        self.machine = EtcdMachine()
+        self.machine = EtcdStateMachine()
         self.replica = SingleReplica(self.machine)
         self.stood_s = 0.0  # by so much the clock went on while the process stood still
         loop = asyncio.get_running_loop()
         self.service = LeaseService(
             self.replica,
-            LeaseTables(self.replica, self.machine),
+            LeaseStore(self.replica, self.machine),
             random.Random(1),
             lambda: loop.time() + self.stood_s,
             election_timeout_s=1.0,
@@ -55,10 +55,10 @@ class Leases:
 
     async def put(self, key: bytes, lease: int) -> None:
         request = rpc.PutRequest(key=key, lease=lease)
-        await self.replica.write(Command(Kind.PUT, request))
+        await self.replica.write(KvCommand(KvCommandKind.PUT, request))
 
     def expiries(self) -> list[int]:
-        return [c.request.ID for c in self.replica.written if c.kind is Kind.LEASE_EXPIRE]
+        return [c.request.ID for c in self.replica.written if c.kind is KvCommandKind.LEASE_EXPIRE]
 
 
 def running(test: Callable[[Leases], Awaitable[None]]) -> Callable[[], None]:
@@ -174,7 +174,7 @@ async def test_an_unrenewed_lease_expires_with_its_keys_and_not_early(leases: Le
 @running
 async def test_leases_that_end_together_do_not_wait_for_each_others_scans(leases: Leases) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dqlite_py.lease.service.MOST_AT_ONCE", 2)
+        patch.setattr("dqlite_py.lease.service.MAX_QUEUED_REVOKES", 2)
         for lease in range(1, 10):
             await leases.grant(2, lease)
         await asyncio.sleep(2.6)
@@ -200,7 +200,7 @@ async def test_nor_if_it_stood_still_while_it_ended_others(leases: Leases) -> No
     async def stand_still() -> None:
         leases.stood_s = 30.0
 
-    leases.replica.barrier = stand_still  # type: ignore[method-assign]
+    leases.replica.read_barrier = stand_still  # type: ignore[method-assign]
     await asyncio.sleep(4.9)
     assert leases.expiries() == [1]
     await asyncio.sleep(1.0)
@@ -277,7 +277,7 @@ async def test_an_expiry_ordered_under_an_earlier_leadership_does_nothing(leases
     write, held = leases.replica.write, asyncio.Event()
 
     async def write_late(command: Any) -> Any:
-        if command.kind is Kind.LEASE_EXPIRE:
+        if command.kind is KvCommandKind.LEASE_EXPIRE:
             await held.wait()
         return await write(command)
 
@@ -294,7 +294,7 @@ async def test_an_expiry_ordered_under_an_earlier_leadership_does_nothing(leases
 
 @running
 async def test_an_expiry_is_never_forwarded(leases: Leases) -> None:
-    command = Command(Kind.LEASE_EXPIRE, rpc.LeaseRevokeRequest(ID=1), lambda: True)
+    command = KvCommand(KvCommandKind.LEASE_EXPIRE, rpc.LeaseRevokeRequest(ID=1), lambda: True)
     with pytest.raises(errors.LeaderChanged):
         leases.machine.encode_command(command)
 
@@ -302,7 +302,8 @@ async def test_an_expiry_is_never_forwarded(leases: Leases) -> None:
 @running
 async def test_more_changes_than_a_note_holds_are_read_from_the_table(leases: Leases) -> None:
     grants = [
-        Command(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=5)) for lease in range(1, 101)
+        KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=5))
+        for lease in range(1, 101)
     ]
     leases.replica.write_batch(grants)
     await asyncio.sleep(0.01)

@@ -9,12 +9,12 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.lease.renewals import (
-    ALONE,
-    ALONE_UNDER_WAY,
-    ROUNDS_UNDER_WAY,
-    Renewals,
-    decode,
-    encode,
+    MAX_BATCHES_IN_FLIGHT,
+    MAX_SINGLE_RENEWALS_IN_FLIGHT,
+    RENEW_INDIVIDUALLY,
+    RenewalBatcher,
+    decode_int64s,
+    encode_int64s,
 )
 from tests.kit.loop import run_virtual
 
@@ -33,12 +33,12 @@ class Leader:
         self.asked_alone = 0
 
     async def ask(self, payload: bytes) -> bytes:
-        asked = decode(payload)
+        asked = decode_int64s(payload)
         self.rounds.append(asked)
         await asyncio.sleep(ROUND_S)
         if self.failure is not None:
             raise self.failure
-        return encode([self._renewed(lease) for lease in asked])
+        return encode_int64s([self._renewed(lease) for lease in asked])
 
     async def ask_alone(self, lease: int) -> int:
         self.asked_alone += 1
@@ -48,14 +48,14 @@ class Leader:
     @staticmethod
     def _renewed(lease: int) -> int:
         if lease == 100 or lease >= 1000:
-            return ALONE
+            return RENEW_INDIVIDUALLY
         return 0 if lease > 100 else 9
 
 
-def play(scene: Callable[[Renewals, Leader], Awaitable[None]]) -> None:
+def play(scene: Callable[[RenewalBatcher, Leader], Awaitable[None]]) -> None:
     async def main() -> None:
         leader = Leader()
-        renewals = Renewals(leader.ask, leader.ask_alone)
+        renewals = RenewalBatcher(leader.ask, leader.ask_alone)
         async with asyncio.TaskGroup() as group:
             running = group.create_task(renewals.run())
             await scene(renewals, leader)
@@ -65,8 +65,8 @@ def play(scene: Callable[[Renewals, Leader], Awaitable[None]]) -> None:
 
 
 def test_what_comes_during_a_round_shares_the_next_and_no_lease_is_in_it_twice() -> None:
-    async def scene(renewals: Renewals, leader: Leader) -> None:
-        for lease in range(ROUNDS_UNDER_WAY):
+    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
+        for lease in range(MAX_BATCHES_IN_FLIGHT):
             renewals.renew(lease)
             await asyncio.sleep(0.01)
         later = [renewals.renew(lease) for lease in [50, 101, 50, 51]]
@@ -77,7 +77,7 @@ def test_what_comes_during_a_round_shares_the_next_and_no_lease_is_in_it_twice()
 
 
 def test_all_of_a_round_hear_why_it_failed_and_the_next_one_goes() -> None:
-    async def scene(renewals: Renewals, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         leader.failure = errors.RequestTimeout()
         for renewed in [renewals.renew(lease) for lease in (1, 2)]:
             with pytest.raises(errors.RequestTimeout):
@@ -89,25 +89,25 @@ def test_all_of_a_round_hear_why_it_failed_and_the_next_one_goes() -> None:
 
 
 def test_thousands_that_have_expired_hold_up_no_other_though_their_clients_ask_again() -> None:
-    async def scene(renewals: Renewals, leader: Leader) -> None:
-        expired = range(1000, 1000 + 2 * ALONE_UNDER_WAY)
+    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
+        expired = range(1000, 1000 + 2 * MAX_SINGLE_RENEWALS_IN_FLIGHT)
         asked = []
-        for _ in range(2 * ROUNDS_UNDER_WAY):
+        for _ in range(2 * MAX_BATCHES_IN_FLIGHT):
             asked += [renewals.renew(lease) for lease in expired]
             await asyncio.sleep(ROUND_S)
         async with asyncio.timeout(2 * ROUND_S):
             assert await renewals.renew(1) == 9
         assert {await renewed for renewed in asked} == {0}
-        assert leader.asked_alone <= ROUNDS_UNDER_WAY * len(expired)
+        assert leader.asked_alone <= MAX_BATCHES_IN_FLIGHT * len(expired)
 
     play(scene)
 
 
 def test_a_lease_whose_revoke_is_under_way_holds_up_no_other() -> None:
-    async def scene(renewals: Renewals, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         expired, kept = renewals.renew(100), renewals.renew(1)
         assert await kept == 9
-        assert [await renewals.renew(lease) for lease in range(2, 2 + ROUNDS_UNDER_WAY)]
+        assert [await renewals.renew(lease) for lease in range(2, 2 + MAX_BATCHES_IN_FLIGHT)]
         assert not expired.done()
         assert await expired == 0
         assert leader.rounds[0] == (100, 1)
@@ -116,7 +116,7 @@ def test_a_lease_whose_revoke_is_under_way_holds_up_no_other() -> None:
 
 
 def test_a_leader_that_does_not_know_rounds_is_asked_for_each_lease_alone() -> None:
-    async def scene(renewals: Renewals, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         leader.failure = errors.PeerFailed(detail="unknown call")
         assert [await renewed for renewed in [renewals.renew(1), renewals.renew(2)]] == [8, 8]
 

@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from dqlite_py.metrics.catalogue import SERIES
+from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
 
@@ -114,7 +114,9 @@ what Prometheus' client libraries tell of any process.
 
 def page() -> str:
     """Return the whole page."""
-    rows = {name: (one.kind, one.labels, one.documentation) for name, one in SERIES.items()}
+    rows = {
+        name: (one.kind, one.label_names, one.help_text) for name, one in METRIC_FAMILIES.items()
+    }
     rows |= {name: (kind, (), text) for name, (kind, text) in CALLS.items()}
     lines = [HEAD]
     for name, (kind, labels, text) in sorted(rows.items()):

@@ -14,7 +14,7 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from dqlite_py.metrics.catalogue import SERIES
+from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from tests.kit.processes import REPOSITORY, Cluster
 from tests.kit.requirements import program, requires
 from tests.kit.scraping import Scrape, scrape
@@ -82,7 +82,7 @@ def test_alerts_and_dashboard_are_about_series_that_there_are() -> None:
     asked = [*(rule["expr"] for rule in rules()), *queries()]
     names = {PARTS.sub("", name) for text in asked for name in NAME.findall(text)}
     assert len(names) > 20
-    assert names - {*SERIES, *CALLS, *PROCESS} == set()
+    assert names - {*METRIC_FAMILIES, *CALLS, *PROCESS} == set()
 
 
 def test_the_manual_says_of_each_alert_what_to_do() -> None:

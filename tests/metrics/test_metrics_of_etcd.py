@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dqlite_py.metrics.catalogue import SERIES
+from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from tests.kit.processes import Cluster
 from tests.kit.products import VERSIONS, Etcd, EtcdVersion, Options
 from tests.kit.requirements import real_etcd, requires
@@ -43,7 +43,7 @@ etcd_network_client_grpc_received_bytes_total grpc_server_started_total grpc_ser
 grpc_server_handling_seconds process_resident_memory_bytes process_open_fds process_max_fds
 """
 
-SHOWN = {*SERIES, *CALLS, *PROCESS}
+SHOWN = {*METRIC_FAMILIES, *CALLS, *PROCESS}
 
 
 def test_the_page_is_current() -> None:
@@ -72,10 +72,10 @@ def test_series_of_the_real_etcd_are_shown_alike_or_listed(version: EtcdVersion)
     assert len(theirs.types) > 80
     assert {name for name in theirs.types if name not in SHOWN and not is_absent(name)} == set()
     for name, kind in theirs.types.items():
-        ours = SERIES.get(name)
+        ours = METRIC_FAMILIES.get(name)
         if ours is None:
             continue
         assert ours.kind == kind, name
         labels = {label for _, found in theirs.family(name) for label, _ in found} - {"le"}
         if theirs.family(name):
-            assert labels == set(ours.labels), name
+            assert labels == set(ours.label_names), name

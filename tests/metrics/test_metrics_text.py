@@ -9,9 +9,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dqlite_py.errors import NoLeader
 from dqlite_py.metrics import text
-from dqlite_py.metrics.catalogue import COUNTER, GAUGE, HISTOGRAM, SERIES
+from dqlite_py.metrics.catalogue import COUNTER, GAUGE, HISTOGRAM, METRIC_FAMILIES
 from dqlite_py.metrics.durations import Histogram
-from dqlite_py.metrics.registry import Metrics, Values
+from dqlite_py.metrics.registry import MetricsRegistry, MetricValues
 
 
 def samples(exposition: str) -> dict[tuple[str, frozenset[tuple[str, str]]], float]:
@@ -28,7 +28,7 @@ def test_a_value_on_a_bound_belongs_below_it() -> None:
         histogram.observe(value)
     assert histogram.counts == [2, 2, 1]
     assert (histogram.count, histogram.total) == (5, 12.0)
-    lines = list(text.histogram("h", (("To", "a"),), histogram))
+    lines = list(text.format_histogram("h", (("To", "a"),), histogram))
     assert lines == [
         'h_bucket{To="a",le="1"} 2\n',
         'h_bucket{To="a",le="2"} 4\n',
@@ -39,21 +39,23 @@ def test_a_value_on_a_bound_belongs_below_it() -> None:
 
 
 def test_label_values_are_escaped() -> None:
-    line = text.sample("n", (("l", 'a"b\\c\nd'),), 1.5)
+    line = text.format_sample("n", (("l", 'a"b\\c\nd'),), 1.5)
     assert line == 'n{l="a\\"b\\\\c\\nd"} 1.5\n'
     assert samples(line) == {("n", frozenset({("l", 'a"b\\c\nd')})): 1.5}
 
 
-@pytest.mark.parametrize("name", sorted(SERIES))
+@pytest.mark.parametrize("name", sorted(METRIC_FAMILIES))
 def test_every_series_is_read_as_what_it_is(name: str) -> None:
-    series = SERIES[name]
+    series = METRIC_FAMILIES[name]
     value: float | Histogram = Histogram((1.0,)) if series.kind == HISTOGRAM else 3
-    values: Values = {("x",) * len(series.labels): value} if series.labels else value
-    metrics = Metrics()
-    metrics.show(**{name: lambda: values})
-    exposition = asyncio.run(metrics.exposition()).decode()
+    values: MetricValues = (
+        {("x",) * len(series.label_names): value} if series.label_names else value
+    )
+    metrics = MetricsRegistry()
+    metrics.register(**{name: lambda: values})
+    exposition = asyncio.run(metrics.render_exposition()).decode()
     assert f"# TYPE {name} {series.kind}\n" in exposition
-    labels = frozenset((label, "x") for label in series.labels)
+    labels = frozenset((label, "x") for label in series.label_names)
     if series.kind == HISTOGRAM:
         assert samples(exposition)[f"{name}_count", labels] == 0
     else:  # Python's parser ends the name of every counter with _total, Prometheus' does not
@@ -66,10 +68,10 @@ def test_what_can_not_be_known_is_left_out() -> None:
     def unknown() -> float:
         raise NoLeader
 
-    metrics = Metrics()
-    metrics.show(etcd_server_has_leader=unknown)
-    metrics.show(etcd_server_is_leader=lambda: 0)
-    exposition = asyncio.run(metrics.exposition()).decode()
+    metrics = MetricsRegistry()
+    metrics.register(etcd_server_has_leader=unknown)
+    metrics.register(etcd_server_is_leader=lambda: 0)
+    exposition = asyncio.run(metrics.render_exposition()).decode()
     assert "etcd_server_has_leader" not in exposition
     assert "etcd_server_is_leader 0\n" in exposition
     assert "process_resident_memory_bytes" in exposition

@@ -9,9 +9,9 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="command-judged-by-the-committed-users",
-        within="EtcdMachine.execute",
-        old="permissions.check_command(self.auth.writing, session, command)",
-        new="permissions.check_command(self.auth.state, session, command)",
+        within="EtcdStateMachine.execute",
+        old="permissions.authorize_command(self.auth.writer_state, session, command)",
+        new="permissions.authorize_command(self.auth.state, session, command)",
         slip="what is committed is taken to be the truth",
         breaks="decision 0007: a command is judged by the state that it is executed on",
         chosen_from="design",
@@ -26,7 +26,7 @@ MUTANTS: Final = (
         old="""
             if after.revision != before.revision:
                 raise AuthOldRevision
-            permit(after)
+            authorize(after)
         """,
         new="pass",
         slip="permitted is permitted",
@@ -36,8 +36,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stale-users-taken-for-none",
-        within="AuthBook.applied",
-        old="self._stale, self.is_off = (True, False)",
+        within="AuthCache.on_applied",
+        old="self._stale, self.is_auth_disabled = (True, False)",
         new="self._stale = True",
         slip="whoever was off a moment ago is off",
         breaks="auth: a stale state does not say that authentication is off",
@@ -46,9 +46,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="states-of-users-are-counted",
-        within="change",
-        old="digest.digest()[:VERSION_BYTES]",
-        new="after.revision.to_bytes(VERSION_BYTES, 'big')",
+        within="apply_change",
+        old="digest.digest()[:STATE_VERSION_BYTES]",
+        new="after.revision.to_bytes(STATE_VERSION_BYTES, 'big')",
         slip="a number is a name",
         breaks="decision 0007: a lost state is not taken for the one committed in its place",
         chosen_from="design",
@@ -56,8 +56,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="users-survive-their-savepoint",
-        within="EtcdMachine.restore",
-        old="self.auth.writing = mark[7]",
+        within="EtcdStateMachine.restore_counters",
+        old="self.auth.writer_state = mark[7]",
         new="",
         slip="a field more in the mark, none more in restore",
         breaks="rule 8: what is undone is undone in memory too",
@@ -66,7 +66,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="other-branch-not-judged",
-        within="check_txn",
+        within="authorize_txn",
         old="(*request.success, *request.failure)",
         new="request.success",
         slip="the branch that is not taken does nothing",
@@ -96,8 +96,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="overtaken-login-gets-its-token",
-        within="AuthBook.log_in",
-        old="caller is None or caller.revision != self.writing.revision",
+        within="AuthCache.store_token",
+        old="caller is None or caller.revision != self.writer_state.revision",
         new="caller is None",
         slip="the password was right when it was looked at",
         breaks="auth: a token is given only if users have not changed since the password was seen",
@@ -107,8 +107,8 @@ MUTANTS: Final = (
     Mutant(
         name="compaction-open-to-any-user",
         within="kv.routes",
-        old='route(path + "Compact", compact, Access.ROOT)',
-        new='route(path + "Compact", compact, Access.USER)',
+        old='make_route(path + "Compact", compact, Access.ROOT)',
+        new='make_route(path + "Compact", compact, Access.USER)',
         slip="it is about keys, as the calls around it",
         breaks="auth: what concerns everybody's keys is done by root alone",
         chosen_from="design",
@@ -116,7 +116,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="revocations-go-unnoticed",
-        within="AuthBook._take",
+        within="AuthCache._install",
         old="observe(state)",
         new="pass",
         slip="a permission is checked when an operation begins",
@@ -126,8 +126,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="idle-transaction-outlives-its-right",
-        within="Transactions._begin",
-        old="partial(self._abandon, number)",
+        within="LeaderTransactions._serve_begin",
+        old="partial(self._abandon, transaction_id)",
         new="bool",
         slip="the next request is refused anyway",
         breaks="auth: a revocation frees the writer at once",
@@ -136,7 +136,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="grant-outlives-the-password",
-        within="Grant._observe",
+        within="RevocableGrant._observe",
         old="before is None or self._same_password(before, state)",
         new="True",
         slip="a password is no permission",
@@ -147,7 +147,7 @@ MUTANTS: Final = (
     Mutant(
         name="unknown-user-name-is-logged",
         within="AuthService.authenticate",
-        old="request.name if request.name in self.book.state.users else UNKNOWN_USER",
+        old="request.name if request.name in self.cache.state.users else UNKNOWN_USER",
         new="request.name",
         slip="a name is no secret",
         breaks="audit: the log never contains a password",
@@ -156,8 +156,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="denials-are-not-audited",
-        within="Gate._attempt",
-        old="trail.note_error(refusal)",
+        within="AccessGate._run_with_auth_retry",
+        old="trail.record_denial(refusal)",
         new="",
         slip="the client is told",
         breaks="audit: denied requests are logged",
@@ -166,7 +166,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="logins-share-one-queue",
-        within="Passwords.verify",
+        within="PasswordHasher.run_credential_check",
         old="(*account, password)",
         new="()",
         slip="first come, first served is fair",
@@ -186,8 +186,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="gateway-serves-any-origin",
-        within="Gateway._call",
-        old="self._callers.check_gateway_origin(request, only_reads=method in READ_METHODS)",
+        within="JsonGateway._call",
+        old="self._authenticator.check_gateway_origin(request, only_reads=method in READ_ONLY_METHODS)",
         new="",
         slip="CORS protects the server",
         breaks="api: pages of other origins cannot write",

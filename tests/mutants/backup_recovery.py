@@ -29,9 +29,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="retention-counts-all-timelines",
-        within="prune_own",
-        old="expired(own, policy, now_s)",
-        new="expired([s for s in inventory.snapshots() if s.origin.trigger], policy, now_s)",
+        within="prune_automatic_backups",
+        old="expired_snapshots(own, policy, now_s)",
+        new="expired_snapshots([s for s in inventory.snapshots() if s.origin.trigger], policy, now_s)",
         slip="a directory is taken to have the backups of one cluster",
         breaks="a server deletes only what its own cluster wrote",
         chosen_from="design",
@@ -40,7 +40,7 @@ MUTANTS: Final = (
     Mutant(
         name="prune-counts-a-damaged-snapshot",
         within="_expired_if_newest_is_good",
-        old="archive.verify_stored(newest.file.path, archive.nothing)",
+        old="archive.verify_stored_snapshot(newest.file.path, archive.ignore_progress)",
         new="None",
         slip="a snapshot with a readable manifest is taken to be good",
         breaks="the newest good snapshot of a timeline is never deleted",

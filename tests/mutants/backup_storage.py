@@ -9,8 +9,8 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="backup-url-becomes-a-directory",
-        within="require_supported",
-        old="_URL.match(place)",
+        within="require_supported_location",
+        old="_URL.match(location)",
         new="False",
         slip="everything but s3:// looks like a path",
         breaks="an unknown URL scheme is refused",
@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="backup-sidecar-after-the-snapshot",
-        within="store_pieces",
+        within="store_chunks",
         old="bool(recipients) and not storage.exists(path)",
         new="False",
         slip="one order seems enough for new and replaced files",
@@ -49,7 +49,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="backup-ignores-the-zip-directory",
-        within="ZipStream.finish",
+        within="ZipStreamVerifier.finish",
         old="listed != {name: member.directory_entry for name, member in self._members.items()}",
         new="False",
         slip="the digests of the members seem to cover the file",
@@ -79,7 +79,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="backup-leaves-a-failed-upload",
-        within="s3.uploading",
+        within="s3.open_upload",
         old="upload.abort()",
         new="None",
         slip="an unfinished upload is invisible",
@@ -89,7 +89,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="backup-compresses-at-the-default-level",
-        within="archive._FAST",
+        within="archive._COMPRESSION_LEVEL",
         old="1",
         new="6",
         slip="zlib's default seems fast enough",

@@ -10,8 +10,8 @@ MUTANTS: Final = (
     Mutant(
         name="bulkhead-keyspace-queries-share-etcds-readers",
         within="HostedDatabase._run_read",
-        old="self._tenant_turns.run(as_tenant)",
-        new="self._turns.run(as_tenant)",
+        old="self._tenant_read_scheduler.run(as_tenant)",
+        new="self._read_scheduler.run(as_tenant)",
         slip="one pool of readers is enough for one database",
         breaks="SQL on the etcd database does not delay key lists",
         chosen_from="code",
@@ -19,8 +19,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-tenants-take-the-places-of-snapshots",
-        within="Exporter.copy",
-        old="TENANT.get()",
+        within="DatabaseExporter.copy",
+        old="CURRENT_TENANT.get()",
         new="None",
         slip="all copies count against one limit",
         breaks="a tenant's downloads do not block a snapshot",
@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-etcd-has-no-wal-headroom",
-        within="Checkpointer._update_primary_room",
+        within="Checkpointer._update_primary_capacity",
         old="hard_bytes // 3",
         new="0",
         slip="one hard limit serves all databases",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-one-user-takes-every-reader",
-        within="ReadTurns._user",
+        within="ReadScheduler._user",
         old="max(1, self._threads - 1)",
         new="self._threads",
         slip="fair ordering is taken to be enough",
@@ -49,7 +49,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-quota-is-first-come-first-served",
-        within="FairQuota.try_take",
+        within="FairQuota.try_acquire",
         old="own >= free",
         new="free <= 0",
         slip="only the total is compared",
@@ -59,7 +59,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-slices-go-to-the-same-tenant",
-        within="RoundRobin.assign",
+        within="TenantRoundRobin.assign_slots",
         old="next(iter(queues))",
         new="next(reversed(queues))",
         slip="the wrong end of the queue is served",
@@ -69,7 +69,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-writer-serves-in-order-of-arrival",
-        within="Turn.__enter__",
+        within="WriterClaim.__enter__",
         old="len(self._accounts) > 1",
         new="False",
         slip="a queue is taken to be fair",
@@ -89,8 +89,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-open-transactions-keep-their-pages",
-        within="uncommitted.count",
-        old="sum(_HELD_BYTES.copy().values()) > MAX_BYTES",
+        within="uncommitted.account_frames",
+        old="sum(_USED_BYTES.copy().values()) > MAX_UNCOMMITTED_BYTES",
         new="False",
         slip="the limit of one transaction is taken to be enough",
         breaks="the pages of all open transactions have one bound",
@@ -99,8 +99,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-tenants-are-never-evicted",
-        within="Connections._free",
-        old="len(of_tenant) > of_address.count_quiet()",
+        within="ConnectionRegistry._evict_from_address",
+        old="len(tenant_connections) > address_connections.count_unused()",
         new="False",
         slip="only idle connections make room",
         breaks="a flood of SQL connections leaves room for etcd's clients",

@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="connections-of-a-removed-ca-stay-open",
-        within="EstablishedConnections.trust",
+        within="EstablishedConnections.set_trust_anchors",
         old="transport.abort()",
         new="pass",
         slip="new handshakes are refused, which looks like enough",
@@ -19,7 +19,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="witness-certificate-is-a-client",
-        within="Allowed.admits",
+        within="SubjectAllowlist.allows",
         old='self.refused_unit and ("organizationalUnitName", self.refused_unit) in subject',
         new="False",
         slip="every certificate of the CA is taken to be alike",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="reissue-before-all-trust",
-        within="Rotation.reissue",
+        within="CaRotation.reissue_certificates",
         old="new not in each.cas",
         new="False",
         slip="the operator is trusted to keep the order of the steps",
@@ -49,7 +49,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="finish-before-all-reissue",
-        within="Rotation.finish",
+        within="CaRotation.finish",
         old="each.cas[-1] != new or not each.uses_newest_ca",
         new="each.cas[-1] != new",
         slip="trusting the new CA is confused with using it",

@@ -10,7 +10,7 @@ MUTANTS: Final = (
     Mutant(
         name="leader-trusts-its-own-clock",
         within="ClusterTime._vote",
-        old="agreed_offset_s(known, len(voters))",
+        old="majority_clock_offset_s(known, len(voters))",
         new="self._own_s",
         slip="the clocks of servers are synchronized",
         breaks="rule 28: a minority of wrong clocks is outvoted",
@@ -19,7 +19,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stamps-follow-a-clock-backwards",
-        within="Stamper.stamp",
+        within="CommitStamper.stamp",
         old="max(now_us, self._proposed_us)",
         new="now_us",
         slip="the cluster time is taken to be monotonic",
@@ -29,9 +29,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="last-stamp-is-trimmed-away",
-        within="Stamper.recorded_in",
-        old="StampState(self._committed_us, self.covers_members)",
-        new="StampState(0, self.covers_members)",
+        within="CommitStamper.with_stamp_state",
+        old="StampState(self._committed_us, self.all_members_support)",
+        new="StampState(0, self.all_members_support)",
         slip="the log is expected to contain the last stamp",
         breaks="rule 28: a new leader continues from the last committed stamp",
         chosen_from="design",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stamps-follow-the-addition-of-a-member",
-        within="Leadership.member_proposed",
+        within="Leadership.on_member_proposed",
         old="self._joining_index = index",
         new="",
         slip="a member matters only once its addition is applied",

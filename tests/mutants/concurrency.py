@@ -9,9 +9,9 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="lock-granted-without-a-last-look",
-        within="Line._turn",
+        within="LockWaitQueue._wait_for_predecessors",
         old="""
-            if not own.kvs or own.kvs[0].create_revision != place.revision:
+            if not own.kvs or own.kvs[0].create_revision != contender.create_revision:
                 raise errors.SessionExpired
         """,
         new="",
@@ -22,7 +22,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="contender-waits-for-itself",
-        within="next_before",
+        within="predecessor_request",
         old="revision - 1",
         new="revision",
         slip="an interval is taken to be half open",
@@ -32,8 +32,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="waiter-leaves-with-whatever-key-has-its-name",
-        within="delete_if",
-        old="rpc.TxnRequest(compare=[created_at(key, revision)], success=[delete])",
+        within="delete_if_created_at",
+        old="rpc.TxnRequest(compare=[compare_create_revision(key, revision)], success=[delete])",
         new="rpc.TxnRequest(success=[delete])",
         slip="the key has the lease in its name, so it seems to be one's own (etcd does so)",
         breaks="who gives up deletes only the key that it entered",
@@ -42,12 +42,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="waiter-leaves-for-all-of-its-lease",
-        within="Line.until_first",
+        within="LockWaitQueue.wait_for_ownership",
         old="""
-            if sharing.waiting == 1 and (not sharing.granted):
-                await _leave(client, place)
+            if waiters.count == 1 and (not waiters.is_granted):
+                await _withdraw(client, contender)
         """,
-        new="await _leave(client, place)",
+        new="await _withdraw(client, contender)",
         slip="who shares a key is forgotten",
         breaks="a call that is given up takes nothing from another of the same lease",
         chosen_from="design",
@@ -55,7 +55,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="cancelled-waiter-stays-in-line",
-        within="Line.until_first",
+        within="LockWaitQueue.wait_for_ownership",
         old="(Exception, asyncio.CancelledError)",
         new="Exception",
         slip="cancelling is no exception to Python",
@@ -65,7 +65,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stopping-server-drops-its-waiters",
-        within="Line.until_first",
+        within="LockWaitQueue.wait_for_ownership",
         old="(errors.ServerStopped, errors.SessionExpired)",
         new="errors.SessionExpired",
         slip="every failed wait is taken to be given up",
@@ -75,7 +75,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="observer-compares-revisions-of-two-leaders",
-        within="_Observer._say",
+        within="_ElectionObserver._send_if_new",
         old="leader.key != key or leader.mod_revision > revision",
         new="leader.mod_revision > revision",
         slip="what is newer is thought to have been written later",
@@ -85,8 +85,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stream-of-moving-revisions",
-        within="piece",
-        old="place.revision or max(request.revision, 0) or view.revision",
+        within="read_stream_chunk",
+        old="cursor.revision or max(request.revision, 0) or view.revision",
         new="max(request.revision, 0) or view.revision",
         slip="each piece reads what is newest",
         breaks="all pieces of a streamed range are of one revision",

@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="injection-without-the-write-lock",
-        within="inject",
+        within="inject_frames",
         old="not index.try_lock(WRITE_LOCK)",
         new="False",
         slip="the lock seems to be for those who write through SQLite",
@@ -41,9 +41,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="newer-frames-hide-those-to-be-copied",
-        within="copy_frames",
-        old="wal.numbers[wal.saved:frames]",
-        new="wal.numbers[wal.saved:]",
+        within="checkpoint_frames",
+        old="wal.page_numbers[wal.checkpointed_frames:frames]",
+        new="wal.page_numbers[wal.checkpointed_frames:]",
         slip="the newest image of a page is the one that counts",
         breaks="pages that have newer frames are copied as they are at the checkpoint's end",
         chosen_from="design",
@@ -61,9 +61,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="frames-counted-by-the-list",
-        within="Database._ended",
-        old="end, page_count = self._index.end()",
-        new="end, page_count = len(self._wal.images), self._index.end()[1]",
+        within="Database._finish_transaction",
+        old="end, page_count = self._index.frame_and_page_count()",
+        new="end, page_count = len(self._wal.page_images), self._index.frame_and_page_count()[1]",
         slip="the list of frames is the log, so its length seems to be the end",
         breaks="frame writes are not append-only; mxFrame says what is committed",
         chosen_from="design",
@@ -71,8 +71,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="wal-restarts-before-it-is-copied",
-        within="VirtualWal.forget_saved",
-        old="saved == len(self.images)",
+        within="VirtualWal.drop_checkpointed",
+        old="saved == len(self.page_images)",
         new="saved",
         slip="a checkpoint has run, so the WAL seems free",
         breaks="frames go only when the file has them",
@@ -81,8 +81,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="wal-restarts-under-a-reader",
-        within="frames.forget_saved",
-        old="((CHECKPOINT_LOCK, 1), (FIRST_READ_LOCK, READ_LOCKS))",
+        within="frames.drop_checkpointed_frames",
+        old="((CHECKPOINT_LOCK, 1), (FIRST_READ_LOCK, READ_LOCK_COUNT))",
         new="((CHECKPOINT_LOCK, 1), (FIRST_READ_LOCK, 1))",
         slip="only the first read mark is asked",
         breaks="frames are not taken away under a reader",
@@ -91,7 +91,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="checkpoint-of-speculation",
-        within="Database.hold",
+        within="Database.pin_committed",
         old="lambda: self._committed",
         new="lambda: self._position",
         slip="what readers see is taken for committed",
@@ -101,13 +101,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="pinned-checkpoint-counts-as-complete",
-        within="copy_frames",
+        within="checkpoint_frames",
         old="""
-            if not index.lock_file(frames):
+            if not index.lock_for_checkpoint(frames):
                 return False
         """,
         new="""
-            if not index.lock_file(frames):
+            if not index.lock_for_checkpoint(frames):
                 return True
         """,
         slip="a reader only delays it",
@@ -117,12 +117,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="file-not-synced-at-the-end",
-        within="copy_frames",
+        within="checkpoint_frames",
         old="""
             file.xSync(apsw.SQLITE_SYNC_NORMAL)
-            wal.saved = frames
+            wal.checkpointed_frames = frames
         """,
-        new="wal.saved = frames",
+        new="wal.checkpointed_frames = frames",
         slip="the file is synced while it is written",
         breaks="rule 3: database fsync before the base file",
         chosen_from="design",
@@ -158,7 +158,7 @@ MUTANTS: Final = (
         name="injection-on-top-of-speculation",
         within="Database._inject",
         old="""
-            if self.speculative:
+            if self.has_speculation:
                 raise InvariantBroken(detail="pages arrive on top of speculation")
         """,
         new="""
@@ -172,7 +172,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="counters-stay-when-a-request-is-undone",
-        within="BatchRunner._attempt",
+        within="BatchRunner._attempt_with_savepoints",
         old="restore(before)",
         new="",
         slip="SQLite's state is back, so all seems back",
@@ -206,7 +206,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="entry-limit-not-enforced",
-        within="BatchRunner._limit",
+        within="BatchRunner._set_limits",
         old="frames + max_frames",
         new="NO_LIMIT",
         slip="the request's size was checked already",
@@ -246,7 +246,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="first-image-of-a-page-is-shipped",
-        within="frames.capture",
+        within="frames.capture_commit",
         old="return FrameBatch(wal.page_size, page_count, tuple(pages.items()))",
         new="""
             pages = {
@@ -255,8 +255,8 @@ MUTANTS: Final = (
                     reversed(
                         [
                             *zip(
-                                wal.numbers[first:max_frame],
-                                wal.images[first:max_frame],
+                                wal.page_numbers[first:max_frame],
+                                wal.page_images[first:max_frame],
                                 strict=True,
                             )
                         ]
@@ -273,9 +273,9 @@ MUTANTS: Final = (
     Mutant(
         name="size-flag-of-an-overwritten-frame-stays",
         within="VirtualWal.xWrite",
-        old="self.numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)",
+        old="self.page_numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)",
         new="""
-            self.numbers[frame], size = _TWO_WORDS.unpack_from(data)
+            self.page_numbers[frame], size = _TWO_WORDS.unpack_from(data)
             self.commit_sizes[frame] = size or self.commit_sizes[frame]
         """,
         slip="a commit is taken to stay one",
@@ -285,8 +285,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="frames-sought-where-they-were-before-the-wal-began-anew",
-        within="Database._place",
-        old="position.max_frame - self._wal.forgotten",
+        within="Database._frame_offset",
+        old="position.max_frame - self._wal.dropped_frames",
         new="position.max_frame",
         slip="a position is taken for a place",
         breaks="positions outlive the frames before them",
@@ -315,7 +315,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="commit-shown-before-its-last-part",
-        within="frames.inject",
+        within="frames.inject_frames",
         old="is_last",
         new="True",
         slip="what is injected is shown, as it is for a commit in one piece",
@@ -325,8 +325,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="superseded-pages-freed-under-a-reader",
-        within="frames.forget_superseded",
-        old="((WRITE_LOCK, 1), (FIRST_READ_LOCK, READ_LOCKS))",
+        within="frames.prune_superseded_pages",
+        old="((WRITE_LOCK, 1), (FIRST_READ_LOCK, READ_LOCK_COUNT))",
         new="((WRITE_LOCK, 1),)",
         slip="whoever changes the WAL needs the write lock, and has it",
         breaks="pages are given up only when nobody reads before the frame that has them again",
@@ -335,7 +335,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="parts-of-pages-read-unchecked",
-        within="PageSums.guard.checked_read",
+        within="PageChecksums.attach_to_file.checked_read",
         old="amount < page_size <= offset",
         new="False",
         slip="SQLite reads whole pages",
@@ -345,8 +345,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="page-under-a-checkpoint-counts-as-damaged",
-        within="PageSums._once_more",
-        old="number not in (written, self._written)",
+        within="PageChecksums._reread",
+        old="number not in (written, self._page_being_written)",
         new="True",
         slip="whoever reads a page from the file knows that no checkpoint writes it",
         breaks="the first page is no damaged one while a checkpoint writes it",
@@ -356,7 +356,7 @@ MUTANTS: Final = (
     Mutant(
         name="delta-on-another-page-is-data",
         within="_decode_deltas",
-        old="len(image) != page_size or page_sum(number, image) != expected",
+        old="len(image) != page_size or page_checksum(number, image) != expected",
         new="len(image) != page_size",
         slip="what decompresses to a whole page is one",
         breaks="a delta makes the page that was meant, or none",

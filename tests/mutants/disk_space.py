@@ -11,7 +11,7 @@ _RANDOM: Final = "test_clients_that_fill_the_disks_are_refused_and_lose_nothing"
 MUTANTS: Final = (
     Mutant(
         name="space-ignores-other-databases",
-        within="SpaceLedger.shortage",
+        within="SpaceLedger.find_shortage",
         old="base_bytes - totals[kind] - sum(other[kind] for other in others)",
         new="base_bytes - totals[kind]",
         slip="a transaction seems to need space only once it is proposed",
@@ -21,7 +21,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="space-ignores-unreported-writes",
-        within="WriteBudget.charge",
+        within="WriteBudget.charge_ledger",
         old="self._ledger.charge(index, *self.cost, keys=False)",
         new="None",
         slip="reports seem frequent enough",
@@ -32,7 +32,7 @@ MUTANTS: Final = (
     Mutant(
         name="space-checked-at-commit-only",
         within="VirtualWal.xWrite",
-        old="self.commit_sizes[frame] or not frame % CHECKED_FRAMES",
+        old="self.commit_sizes[frame] or not frame % BUDGET_CHECK_INTERVAL_FRAMES",
         new="self.commit_sizes[frame]",
         slip="a transaction seems to take no space before it commits",
         breaks="a quota or a full disk stops a transaction while it runs",
@@ -41,7 +41,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="space-lends-deletions-allowance",
-        within="SqlIntent.starts",
+        within="SqlIntent.before_statement",
         old="self._has_added |= self._may_add",
         new="",
         slip="the running statement seems to be the one that writes",
@@ -51,7 +51,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="space-never-refuses-keys",
-        within="EtcdMachine.execute",
+        within="EtcdStateMachine.execute",
         old="self._alarms or self._disk_alarms",
         new="self._alarms",
         slip="all alarms seem to be stored",

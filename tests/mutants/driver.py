@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="interrupted-statement-leaves-its-transaction-open",
-        within="Session.guarded",
+        within="DriverSession.abort_if_interrupted",
         old="self._transaction.abort()",
         new="pass",
         slip="the stream is cancelled anyway, so the next statement seems certain to fail",
@@ -19,7 +19,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="interrupted-commit-forgets-its-transaction",
-        within="Session._commit",
+        within="DriverSession._commit",
         old="Error",
         new="BaseException",
         slip="a commit ends its transaction, whatever the outcome",
@@ -39,8 +39,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="interrupted-write-is-not-fenced",
-        within="WriteKeys.in_flight",
-        old="self.abandoned = key",
+        within="IdempotencyKeyGenerator.track_in_flight",
+        old="self.abandoned_key = key",
         new="pass",
         slip="closing the connection seems to withdraw the request",
         breaks="the writes of a connection take effect in order",

@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="snapshot-waits-for-a-batch-that-waits-for-it",
-        within="Checkpointer.drained",
+        within="Checkpointer.drain_database",
         old="self.snapshot_wanted.is_set() and (not drained.done())",
         new="False",
         slip="whatever was proposed is taken to be committed in a moment",
@@ -22,7 +22,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="slow-batch-taken-back-for-nobody",
-        within="Checkpointer.drained",
+        within="Checkpointer.drain_database",
         old="self.snapshot_wanted.is_set() and (not drained.done())",
         new="not drained.done()",
         slip="what takes so long is taken to be stuck",
@@ -32,7 +32,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="removal-told-before-it-is-durable",
-        within="Driver._send",
+        within="RaftDriver._send",
         old="self._removals and message.commit >= self._removals[0]",
         new="False",
         slip="a quorum has it, so everybody may know",
@@ -42,9 +42,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="removal-never-told-again",
-        within="Driver._commit_is_durable",
+        within="RaftDriver._on_commit_durable",
         old="""
-            for message in untold.values():
+            for message in withheld.values():
                 self._send(message)
         """,
         new="",
@@ -55,8 +55,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="removals-forgotten-at-a-start",
-        within="Driver.__init__",
-        old="self._removals = removals_in_log(storage, self.durable_commit)",
+        within="RaftDriver.__init__",
+        old="self._removals = uncommitted_removal_indexes(storage, self.durable_commit)",
         new="self._removals: list[int] = []",
         slip="a list begins empty",
         breaks="rule 16: nobody hears of a removal before it is durable with the leader",
@@ -65,7 +65,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="replaced-removal-held-back-for-ever",
-        within="Driver._append",
+        within="RaftDriver._append",
         old="self._removals.pop()",
         new="break",
         slip="a log is taken to grow only",
@@ -75,8 +75,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="crowd-waited-for-again-and-again",
-        within="Gathering._end",
-        old="self._over = True",
+        within="BatchDelay._end",
+        old="self._has_elapsed = True",
         new="",
         slip="whoever is asked again decides as before",
         breaks="commands wait for others for one short moment, however few come",
@@ -85,8 +85,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="crowd-that-went-is-waited-for-till-someone-comes",
-        within="Gathering._end",
-        old="self._pump()",
+        within="BatchDelay._end",
+        old="self._on_elapsed()",
         new="",
         slip="the next command will start the batch",
         breaks="commands wait for others for one short moment, whether anybody comes or not",
@@ -95,7 +95,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="news-told-once-for-all",
-        within="CommitNews._fire",
+        within="CommitNotifier._fire",
         old="loop.call_at(self._due_s, self._fire)",
         new="None",
         slip="the timer that was set is the one that counts",
@@ -105,8 +105,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="reader-overtakes-the-news",
-        within="Driver._take",
-        old="changes_members or (answers_reader and self._raw.commit_untold)",
+        within="RaftDriver._handle_ready",
+        old="changes_members or (confirms_read and self._raft.has_unsent_commit)",
         new="changes_members",
         slip="the next entry will tell the commit index",
         breaks="a member that was given an index to read at does not wait for the next command",
@@ -125,8 +125,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="short-job-beside-a-queued-one",
-        within="ThreadWorker.run_short",
-        old="self._unsettled or self._closed",
+        within="ThreadWorker.run_inline_if_idle",
+        old="self._pending_jobs or self._closed",
         new="self._closed",
         slip="a short job is taken to be in nobody's way",
         breaks="jobs of one worker never overlap and never overtake each other",
@@ -135,8 +135,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="newest-rows-survive-what-is-undone",
-        within="EtcdMachine.restore",
-        old="keys.newest.back_to(mark[8])",
+        within="EtcdStateMachine.restore_counters",
+        old="keys.latest_rows.rollback_to(mark[8])",
         new="",
         slip="counters are restored, and the memory of rows is taken for a cache of what is there",
         breaks="whatever undoes rows undoes what is remembered of them",
@@ -145,10 +145,10 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="refusal-after-a-change-kept",
-        within="BatchRunner._attempt_bare",
+        within="BatchRunner._attempt_without_savepoints",
         old="""
             if total_changes() != changes:
-                raise _ChangedFirst from error
+                raise _SavepointsNeeded from error
         """,
         new="",
         slip="whoever promises to refuse first does so",

@@ -9,8 +9,8 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="evicted-record-leaves-no-floor",
-        within="KeyTable._evict",
-        old="self.pools[name].floor = max(self.pools[name].floor, victim.entry + 1)",
+        within="IdempotencyTable._evict",
+        old="self.pools[name].floor = max(self.pools[name].floor, victim.log_index + 1)",
         new="pass",
         slip="the oldest record seems to be needed by no client",
         breaks="a request takes effect once under its key",
@@ -19,7 +19,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="superseded-request-counts-as-new",
-        within="keys.find",
+        within="keys.find_record",
         old="stored_key < key",
         new="stored_key != key",
         slip="a record under another key seems to say nothing about this one",
@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="older-leaders-are-not-guarded",
-        within="KeyTable.adopt",
+        within="IdempotencyTable.migrate",
         old="self.session.execute(_GUARD)",
         new="pass",
         slip="older leaders seem to have a check of their own",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="expired-request-hides-behind-a-late-one",
-        within="keys.find",
+        within="keys.find_record",
         old="name is None",
         new="False",
         slip="a client's highest number seems to be its newest record",
@@ -49,7 +49,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stored-response-is-for-any-user",
-        within="keys.find",
+        within="keys.find_record",
         old="user != name",
         new="False",
         slip="keys seem to be secret",
@@ -59,7 +59,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="flood-evicts-the-smallest-pool",
-        within="KeyTable._evict",
+        within="IdempotencyTable._evict",
         old="max(sizes, key=sizes.__getitem__)",
         new="next(iter(sizes))",
         slip="any pool seems to do",
@@ -69,7 +69,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="records-count-against-the-quota",
-        within="require_quota",
+        within="enforce_quota",
         old="keys.stored_bytes(session)",
         new="0",
         slip="the size of the file seems to be the user's",
@@ -79,7 +79,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="retry-is-sent-under-a-new-key",
-        within="is_stale",
+        within="is_stale_key_error",
         old="not isinstance(error, OutcomeUnknown)",
         new="True",
         slip="a refused key seems to mean that nothing has happened",

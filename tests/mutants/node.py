@@ -9,18 +9,18 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="executes-before-own-no-op-is-applied",
-        within="Leadership.check",
+        within="Leadership.check_role",
         old="""
-            if leads and (not self.term) and (self._env.applied.index >= raw.term_start_index):
+            if leads and (not self.term) and (self._env.applied.index >= raft.term_start_index):
                 self._start_term()
-                for seat in self._seats.values():
-                    seat.start_index = raw.term_start_index
+                for slot in self._slots.values():
+                    slot.start_index = raft.term_start_index
         """,
         new="""
             if leads and (not self.term):
                 self._start_term()
-                for seat in self._seats.values():
-                    seat.start_index = self._env.applied.index
+                for slot in self._slots.values():
+                    slot.start_index = self._env.applied.index
         """,
         slip="a leader leads from the moment it is elected",
         breaks="rule 1: nothing executes until the no-op of the own term is applied",
@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="speculation-not-rolled-back",
-        within="Leadership._halt",
+        within="Leadership._stop_pipeline",
         old="pipeline.stop() or discard or bool(hosted.speculation)",
         new="pipeline.stop() and discard",
         slip="what was executed will surely be committed by the next leader",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="speculation-known-by-index-alone",
-        within="HostedDatabase.take_speculated",
+        within="HostedDatabase.commit_speculative_batch",
         old="head.index != index or head.term != term",
         new="head.index != index",
         slip="an index seems to name an entry",
@@ -49,8 +49,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="refused-proposal-left-in-the-wal",
-        within="Pipeline._ran",
-        old="self._refused(hosted)",
+        within="WritePipeline._propose",
+        old="self._roll_back(hosted)",
         new="",
         slip="the requests were answered, so the case seems closed",
         breaks="rule 1: a refused proposal rolls back and steps down",
@@ -59,9 +59,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="proposed-in-whatever-term",
-        within="Driver.propose",
-        old="raw.role is not Role.LEADER or raw.term != term",
-        new="raw.role is not Role.LEADER",
+        within="RaftDriver.propose",
+        old="raft.role is not Role.LEADER or raft.term != term",
+        new="raft.role is not Role.LEADER",
         slip="a leader may propose",
         breaks="rule 1: frames are proposed only in the term they were executed in",
         chosen_from="design",
@@ -69,9 +69,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="frames-applied-on-any-prefix",
-        within="HostedDatabase.check",
-        old="entry.term != entry_term or entry.previous != previous",
-        new="entry.term != entry_term and entry.previous != previous",
+        within="HostedDatabase.verify_log_prefix",
+        old="entry.term != entry_term or entry.previous_index != previous",
+        new="entry.term != entry_term and entry.previous_index != previous",
         slip="and for or",
         breaks="rule 1: a frame entry names its term and its predecessor, and both are checked",
         chosen_from="design",
@@ -79,9 +79,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="sql-before-replay-is-done",
-        within="StateChanges.check_replayed",
-        old="self.replayed or self._env.applied.index < self._replay_target",
-        new="self.replayed",
+        within="StateChanges.finish_replay_if_done",
+        old="self.has_replayed or self._env.applied.index < self._replay_target",
+        new="self.has_replayed",
         slip="the file is there, so it can be opened",
         breaks="rule 2: no SQL before everything durably committed is in place",
         chosen_from="design",
@@ -99,7 +99,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="starts-with-a-base-beyond-its-log",
-        within="check_base",
+        within="require_base_committed",
         old="commit < base",
         new="commit < base - 1",
         slip="off by one",
@@ -111,7 +111,7 @@ MUTANTS: Final = (
         name="base-sampled-after-the-checkpoint",
         within="Checkpointer._finish",
         old="run.base",
-        new="BaseIndex(self._applied.index, run.hosted.last_frames, run.hosted.last_note)",
+        new="BaseIndex(self._applied.index, run.hosted.last_write_index, run.hosted.last_metadata)",
         slip="the newest figures are taken",
         breaks="rule 3: the base is sampled before the checkpoint",
         chosen_from="design",
@@ -129,7 +129,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="checkpoint-without-closing-the-gate",
-        within="Pipeline._pump",
+        within="WritePipeline._run_next_batch",
         old="self._gates",
         new="0",
         slip="waiting until nothing is uncommitted is taken to be enough",
@@ -139,7 +139,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="segments-dropped-before-the-manifest",
-        within="StateChanges.trim",
+        within="StateChanges.trim_log",
         old="await self.store_manifest(manifest)",
         new="""
             self._log_worker.run(lambda: self._storage.compact(manifest))
@@ -152,14 +152,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="log-restarted-before-the-manifest",
-        within="Installer._install",
+        within="SnapshotInstaller._install",
         old="""
-            await when_space_allows(partial(self._changes.store_manifest, manifest))
+            await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
             await self._changes.restart_log(manifest)
         """,
         new="""
             await self._changes.restart_log(manifest)
-            await when_space_allows(partial(self._changes.store_manifest, manifest))
+            await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
         """,
         slip="two steps in the wrong order",
         breaks="rule 6: one manifest rename switches; only then the old log goes",
@@ -168,7 +168,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="snapshot-acknowledged-before-the-manifest",
-        within="Driver._install",
+        within="RaftDriver._install",
         old="""
             if message.term and (message.term, message.vote) != (known.term, known.vote):
                 elected = HardState(message.term, message.vote, known.commit)
@@ -189,7 +189,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="failed-snapshot-acknowledged",
-        within="Driver._install",
+        within="RaftDriver._install",
         old="""
             self._fail(error)
             return
@@ -202,7 +202,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="received-file-not-synced",
-        within="SnapshotSink._write",
+        within="SnapshotReceiver._write",
         old="incoming.file.fdatasync()",
         new="",
         slip="the digest matched, so the file is right",
@@ -212,7 +212,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="new-database-file-not-synced",
-        within="write_file",
+        within="write_file_durably",
         old="file.fdatasync()",
         new="",
         slip="the creation is in the log, so it can be done again",
@@ -222,8 +222,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="snapshot-says-newer-frames-than-its-image",
-        within="SnapshotSource._copy",
-        old="hosted.base_frames",
+        within="SnapshotSender._copy",
+        old="hosted.base_write_index",
         new="hosted.last_frames",
         slip="the newest figure is taken",
         breaks="rule 6: a snapshot stands at exactly one index",
@@ -232,12 +232,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="answers-before-commit",
-        within="Pipeline._proposed",
-        old="at, results = outcome.position, outcome.results if taken else []",
+        within="WritePipeline._on_proposed",
+        old="at, results = outcome.position, outcome.results if batch_requests else []",
         new="""
-            at, results = outcome.position, outcome.results if taken else []
-            for request, value in zip(taken, results):
-                give(request.answer, value)
+            at, results = outcome.position, outcome.results if batch_requests else []
+            for request, value in zip(batch_requests, results):
+                resolve_promise(request.promise, value)
         """,
         slip="it is executed and proposed, what can go wrong",
         breaks="rule 4: no answer leaves before Raft has committed what it rests on",
@@ -246,7 +246,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="unchanged-request-answered-at-once",
-        within="Pipeline._answer_unchanged",
+        within="WritePipeline._resolve_unchanged",
         old="self._barrier.join(confirmed)",
         new="confirmed(None)",
         slip="nothing was written, so nothing need be waited for",
@@ -256,9 +256,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="unchanged-request-answered-on-speculation",
-        within="_answer_unchanged.confirmed",
-        old="error is None and rests_on is not None and (not rests_on.answered)",
-        new="rests_on is not None and rests_on.answered and (error is not None)",
+        within="_resolve_unchanged.confirmed",
+        old="error is None and rests_on is not None and (not rests_on.is_resolved)",
+        new="rests_on is not None and rests_on.is_resolved and (error is not None)",
         slip="the read round is taken to be enough",
         breaks="rule 4: an answer waits for the batches below the state it saw",
         chosen_from="design",
@@ -266,7 +266,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="lost-proposal-answered-as-refused",
-        within="Pipeline.stop",
+        within="WritePipeline.stop",
         old="LeaderChanged()",
         new="NotLeader()",
         slip="this member does not lead any more, so it says so",
@@ -276,8 +276,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="gated-read-does-not-wait",
-        within="HostedDatabase.read_versioned",
-        old="rollbacks == self.rollback_count and await self._number_finished(seen[-1])",
+        within="HostedDatabase.read_committed_with_index",
+        old="rollbacks == self.rollback_count and await self._wait_for_batch(seen[-1])",
         new="rollbacks == self.rollback_count",
         slip="no rollback happened, so what was seen looks good",
         breaks="rule 4: a gated read waits for the batch it saw",
@@ -296,7 +296,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="batch-numbered-after-its-commit",
-        within="Pipeline._execute.job",
+        within="WritePipeline._execute.job",
         old="""
             outcome = batch()
             changed = outcome.batch
@@ -327,7 +327,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="read-does-not-wait-until-applied",
-        within="ReadBarrier.confirmed",
+        within="ReadBarrier.on_read_confirmed",
         old="self._when_applied(index, applied)",
         new="applied()",
         slip="the leader is confirmed, so the read may run",
@@ -337,7 +337,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="acknowledgement-overtakes-the-disk",
-        within="Driver._take",
+        within="RaftDriver._handle_ready",
         old="self._append(message)",
         new="""
             self._append(message)
@@ -352,7 +352,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="vote-in-a-known-term-not-written",
-        within="Driver._batch",
+        within="RaftDriver._batch",
         old="term != known.term or vote != known.vote",
         new="term != known.term",
         slip="a new vote comes with a new term",

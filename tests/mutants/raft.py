@@ -10,7 +10,7 @@ MUTANTS: Final = (
     Mutant(
         name="commit-entries-of-earlier-terms",
         within="_try_commit",
-        old="index <= log.committed or not log.matches(index, raft.term)",
+        old="index <= log.committed or not log.matches_term(index, raft.term)",
         new="index <= log.committed",
         slip="a quorum holds it, so it looks committed",
         breaks="Raft 5.4.2, figure 8: only entries of the own term are committed by counting",
@@ -44,8 +44,8 @@ MUTANTS: Final = (
     Mutant(
         name="read-index-after-one-answer",
         within="_release_confirmed_reads",
-        old="raft.configuration.voters.committed_index(reads.confirmed())",
-        new="max(reads.confirmed().values())",
+        old="raft.configuration.voters.committed_index(reads.acked_sequences())",
+        new="max(reads.acked_sequences().values())",
         slip="the highest number echoed is taken instead of the quorum's",
         breaks="Raft 6.4: a read waits for a quorum to confirm the leader",
         chosen_from="design",
@@ -53,7 +53,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="read-before-first-commit-of-term",
-        within="_read_index",
+        within="_handle_read_index",
         old="""
             if not raft.has_committed_in_term():
                 raft.postponed_reads.append(message)
@@ -67,10 +67,10 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="heartbeat-confirms-later-reads",
-        within="_heartbeat_answered",
-        old="raft.pending_reads.acknowledged(message.from_, message.context)",
+        within="_handle_heartbeat_response",
+        old="raft.pending_reads.record_ack(message.from_, message.context)",
         new="""
-            raft.pending_reads.acknowledged(
+            raft.pending_reads.record_ack(
                 message.from_, raft.pending_reads.heartbeat_context()
             )
         """,
@@ -81,7 +81,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="vote-forgotten",
-        within="answer_vote_request",
+        within="handle_vote_request",
         old="raft.vote = message.from_",
         new="",
         slip="the vote was granted, and recording it was left out",
@@ -91,7 +91,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="vote-without-log-check",
-        within="answer_vote_request",
+        within="handle_vote_request",
         old="may_vote and raft.log.is_up_to_date(message.index, message.log_term)",
         new="may_vote",
         slip="a free vote is given to whoever asks",
@@ -101,7 +101,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="vote-sent-before-it-is-durable",
-        within="answer_vote_request",
+        within="handle_vote_request",
         old="raft.messages_after_append.append",
         new="raft.messages.append",
         slip="an answer looks like any other message",
@@ -112,8 +112,8 @@ MUTANTS: Final = (
     Mutant(
         name="append-acknowledged-before-it-is-durable",
         within="_handle_append",
-        old="answers = raft.messages_after_append",
-        new="answers = raft.messages",
+        old="responses = raft.messages_after_append",
+        new="responses = raft.messages",
         slip="an answer looks like any other message",
         breaks="an acknowledgement leaves only after the entries are durable (persist, then send)",
         chosen_from="design",
@@ -161,7 +161,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="removed-leader-leads-on",
-        within="configuration_changed",
+        within="on_configuration_changed",
         old="own is None or own.is_learner",
         new="own is not None and own.is_learner",
         slip="a member that is gone from the table is passed over",
@@ -171,7 +171,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="leadership-handed-to-a-lagging-member",
-        within="_go_on",
+        within="_continue_replication",
         old="member == raft.lead_transferee and progress.match == last",
         new="member == raft.lead_transferee",
         slip="any answer of the successor is taken as being up to date",
@@ -197,7 +197,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="two-membership-changes-at-once",
-        within="_objection",
+        within="_rejection_reason",
         old="raft.pending_conf_index > applied",
         new="raft.pending_conf_index > raft.log.committed",
         slip="committed is taken for applied",
@@ -222,7 +222,7 @@ MUTANTS: Final = (
             if message.snapshot is not None:
                 self._applied_snapshot(message.snapshot)
         """,
-        new="self._written(message)",
+        new="self._handle_storage_append_response(message)",
         slip="the disk has written it, whatever the term",
         breaks="a write report counts only in the term it was ordered in",
         chosen_from="code",
@@ -263,7 +263,7 @@ MUTANTS: Final = (
     Mutant(
         name="matching-log-replaced-by-a-snapshot",
         within="_restore",
-        old="log.matches(snapshot.index, snapshot.term)",
+        old="log.matches_term(snapshot.index, snapshot.term)",
         new="log.committed >= snapshot.index",
         slip="only committed entries are thought worth keeping",
         breaks="a snapshot never shortens a matching log, which may count for a quorum",

@@ -21,7 +21,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="restore-keeps-the-schema-cookie",
-        within="Database.replace",
+        within="Database.replace_contents",
         old="schema_version + 1",
         new="schema_version",
         slip="new pages seem enough to invalidate a connection's caches",
@@ -31,7 +31,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="restore-forgets-idempotency-keys",
-        within="Image.take_over_state",
+        within="RestoreImage.copy_server_tables",
         old="_copy_rows(session, target, name)",
         new="None",
         slip="the keys seem to belong to the replaced content",
@@ -41,8 +41,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="restore-is-missing-from-the-feed",
-        within="Image.take_over_state",
-        old="log.write_restore(old_log)",
+        within="RestoreImage.copy_server_tables",
+        old="log.record_restore(old_log)",
         new="pass",
         slip="a restore runs no statement, so there seems to be nothing to record",
         breaks="a feed never skips a change",
@@ -51,7 +51,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="restore-trusts-the-records",
-        within="Image.prepare",
+        within="RestoreImage.prepare",
         old="_check_btrees(source, trees, findings.unchecked)",
         new="None",
         slip="SQLite's integrity check seems to cover every table",

@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="rollback-commits",
-        within="Script._until_transaction_ends",
+        within="HttpScriptRunner._until_transaction_ends",
         old='control.verb != "ROLLBACK"',
         new="True",
         slip="every statement that ends a transaction is treated alike",
@@ -19,8 +19,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="open-transaction-reports-success",
-        within="Script._until_transaction_ends",
-        old="self._fail_held(LEFT_OPEN)",
+        within="HttpScriptRunner._until_transaction_ends",
+        old="self._fail_buffered(LEFT_OPEN_MESSAGE)",
         new="pass",
         slip="each statement did succeed when it ran",
         breaks="a response never reports success for a write that was lost",
@@ -30,8 +30,8 @@ MUTANTS: Final = (
     Mutant(
         name="truncated-dump-is-loaded",
         within="rqlite_load._steps",
-        old="Step('', is_last=True, error=statement_error(NO_COMMIT))",
-        new="Step('', is_last=True)",
+        old="ScriptStep('', ends_string=True, error=statement_error(NO_COMMIT_MESSAGE))",
+        new="ScriptStep('', ends_string=True)",
         slip="the load is one transaction anyway, so COMMIT seems to be redundant",
         breaks="a load takes effect completely or not at all",
         chosen_from="code",

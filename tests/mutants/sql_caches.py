@@ -21,7 +21,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="columns-come-from-the-statement-cache",
-        within="described",
+        within="describe_statement",
         old="cursor.execute(sql, parameters or None, prepare_flags=flags, can_cache=False)",
         new="cursor.execute(sql, parameters or None, prepare_flags=flags)",
         slip="the statement has just been recompiled, so the cache seems current",
@@ -31,7 +31,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="own-commits-change-data-version",
-        within="Kept.committed",
+        within="SessionState.record_commit",
         old="max(0, version - previous_version)",
         new="0",
         slip="the database's version seems to be enough",

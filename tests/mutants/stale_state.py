@@ -12,7 +12,7 @@ _CHURN: Final = ("test_a_step_finishes_while_databases_come_and_go",)
 MUTANTS: Final = (
     Mutant(
         name="refusals-are-not-rechecked",
-        within="Router._recheck",
+        within="LeaderRouter._recheck",
         old="not refusal.MAY_BE_STALE",
         new="True",
         slip="a refusal changes nothing, so it seems to need no quorum",
@@ -22,7 +22,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="deposed-leader-forwards-what-it-authorized",
-        within="Router._recheck",
+        within="LeaderRouter._recheck",
         old="accepted_term and accepted_term != self._leadership.term",
         new="False",
         slip="the new leader is trusted to authorize the request",
@@ -32,8 +32,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="deposed-leader-moves-leadership-to-itself",
-        within="_MaintenanceCalls.move_leader",
-        old="await self._replica.barrier()",
+        within="_MaintenanceHandlers.move_leader",
+        old="await self._replica.read_barrier()",
         new="",
         slip="the member knows that it leads",
         breaks="rule 26: a result without a log entry needs a read barrier",
@@ -42,7 +42,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="revoked-token-passes-the-gate-of-a-lagging-member",
-        within="Gate._admit",
+        within="AccessGate._authorize",
         old="state.version != known.version",
         new="False",
         slip="the caller has been identified already",
@@ -52,8 +52,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="revoked-token-changes-users-through-a-lagging-member",
-        within="_answered",
-        old="await service.newest()",
+        within="_make_handler",
+        old="await service.linearizable_state()",
         new="",
         slip="the leader authorizes each change",
         breaks="a token ends with its user's password",
@@ -62,8 +62,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="any-catalogue-change-invalidates-the-stage",
-        within="SnapshotSource.current",
-        old="self._env.history.first_with(to)",
+        within="SnapshotSender.snapshot_for",
+        old="self._env.history.first_index_with_member(to)",
         new="self._env.history.latest.index",
         slip="every version of the catalogue is taken for a change of members",
         breaks="rule 27: a change of the catalogue never restarts a snapshot",
@@ -72,7 +72,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="new-databases-execute-before-a-snapshot-has-its-base",
-        within="Leadership.host",
+        within="Leadership.attach_database",
         old="self._gates is not None",
         new="False",
         slip="a new database is taken to be idle",
@@ -82,8 +82,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="log-is-trimmed-during-an-installation",
-        within="SnapshotSource.floor",
-        old="self._catch_ups.floors()",
+        within="SnapshotSender.retention_index",
+        old="self._retention.retention_indexes()",
         new="[]",
         slip="the snapshot has arrived, so its recipient seems to be done",
         breaks="rule 27: the recipient of a snapshot continues from the log",

@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="no-hard-heap-limit",
-        within="Supervisor.apply_hard_limit",
+        within="StatementSupervisor.apply_hard_limit",
         old="apsw.hard_heap_limit(wanted_bytes)",
         new="",
         slip="the watchdog already stops statements that exceed the budget",
@@ -19,9 +19,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="the-reserve-is-the-last-retry",
-        within="Supervisor.retrying",
+        within="StatementSupervisor.retry_on_oom",
         old="self._run_in(self._preempting, operation)",
-        new="self.with_reserve(operation)",
+        new="self.run_with_reserve(operation)",
         slip="the reserve seems large enough for anything that the server does",
         breaks="etcd's database never fails for memory that user SQL has taken",
         chosen_from="design",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="every-corruption-is-the-files",
-        within="Statements._inconsistency",
+        within="StatementRunner._translate_corruption",
         old="not is_structure_sound(self._connection)",
         new="True",
         slip="users cannot write pages, so they seem unable to cause SQLITE_CORRUPT",

@@ -59,7 +59,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="segment-dropped-one-entry-early",
-        within="LogWriter.drop_below",
+        within="LogWriter.drop_segments_through",
         old="self._segments[0].max_index <= index",
         new="self._segments[0].max_index <= index + 1",
         slip="off by one at the log's start",
@@ -70,7 +70,7 @@ MUTANTS: Final = (
     Mutant(
         name="write-after-a-failed-sync",
         within="LogWriter._fail",
-        old="self._failed = failure",
+        old="self._failure = failure",
         new="pass",
         slip="the caller may try again",
         breaks="a disk error stops the node: a second sync that succeeds proves nothing",
@@ -80,7 +80,7 @@ MUTANTS: Final = (
     Mutant(
         name="every-damaged-tail-is-a-torn-one",
         within="_scan_segment",
-        old="judge_tail(path, data, seed_of(header.sequence), at, used)",
+        old="require_torn_tail(path, data, checksum_seed(header.sequence), at, used)",
         new="",
         slip="what does not validate at the end of the log is cut off",
         breaks="rule 12: damage to what was durable refuses to start",
@@ -99,7 +99,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="shorter-log-than-commit-accepted",
-        within="_continues",
+        within="_continues_manifest",
         old="commit > index.last",
         new="commit > index.last and index.last == index.start",
         slip="a log that has entries looks whole",
@@ -109,8 +109,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stored-entries-count-as-committed",
-        within="RaftStorage._accept",
-        old="max(found.commit, manifest.index)",
+        within="RaftStorage._start_after_manifest",
+        old="max(state.commit, manifest.index)",
         new="max(self._index.last, manifest.index)",
         slip="what is on disk was acknowledged, so it looks committed",
         breaks="rule 2: replay goes up to the durable commit index, no further",
@@ -139,9 +139,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="newer-format-read-anyway",
-        within="load_sealed",
-        old="found > version",
-        new="found > version + 1",
+        within="load_checksummed",
+        old="stored_version > version",
+        new="stored_version > version + 1",
         slip="the next version will surely be compatible",
         breaks="rule 12: a newer format is refused, unchanged",
         chosen_from="design",
@@ -149,7 +149,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="second-vote-in-a-term-stored",
-        within="_merge",
+        within="_merge_hard_states",
         old="current.vote not in (0, new.vote)",
         new="current.vote > new.vote",
         slip="the storage leaves it to the core",
@@ -159,7 +159,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="entry-at-the-commit-index-replaced",
-        within="LogWriter._check",
+        within="LogWriter._validate_append",
         old="commit < entry.index <= last + 1",
         new="commit <= entry.index <= last + 1",
         slip="off by one",
@@ -169,7 +169,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="log-of-another-term-kept-behind-a-snapshot",
-        within="_continues",
+        within="_continues_manifest",
         old="manifest.index <= index.last and index.term(manifest.index) == manifest.term",
         new="manifest.index <= index.last",
         slip="a log that reaches far enough looks right",
@@ -223,7 +223,7 @@ MUTANTS: Final = (
     Mutant(
         name="names-not-synced-at-the-start",
         within="DataDir.open",
-        old="directory._sync_names()",
+        old="directory._sync_directories()",
         new="",
         slip="a file that can be read has a durable name",
         breaks="what a start has read survives a later power cut",
@@ -235,8 +235,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="unconfirmed-checksums-not-rewritten",
-        within="SumsFile._mend",
-        old="synced_end < len(whole)",
+        within="ChecksumFile._repair",
+        old="synced_end < len(valid)",
         new="False",
         slip="a batch that can be read was synced",
         breaks="what a start has read survives a later power cut",
@@ -255,7 +255,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="checksums-learned-from-an-unfinished-checkpoint",
-        within="PageSums.learn",
+        within="PageChecksums.compute_missing",
         old="number not in self._unreliable",
         new="True",
         slip="the bytes of a page do not change unless it is written",
@@ -265,7 +265,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="missing-pages-read-as-zeros",
-        within="PageSums.check",
+        within="PageChecksums.verify",
         old="length // page_size",
         new="len(data) // page_size",
         slip="a short read is SQLite's concern",
@@ -275,8 +275,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="several-pages-read-unverified",
-        within="PageSums.guard.checked_read",
-        old="self.check(data, offset, amount)",
+        within="PageChecksums.attach_to_file.checked_read",
+        old="self.verify(data, offset, amount)",
         new="",
         slip="only SQLite's reads need checksums",
         breaks="every byte that is served or saved was verified",
@@ -285,7 +285,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="spilled-pages-read-unverified",
-        within="Overflow.read",
+        within="WalOverflow.read",
         old="crc32(data) != checksums[at // length]",
         new="False",
         slip="a temporary file is not damaged",
@@ -295,7 +295,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="spooled-rows-sent-unverified",
-        within="Spool.read",
+        within="ResultSpool.read",
         old="checksum != expected",
         new="False",
         slip="a temporary file is not damaged",
@@ -315,7 +315,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stopped-driver-waits-for-a-repair",
-        within="Driver._fail",
+        within="RaftDriver._fail",
         old="self._tasks.abort(error)",
         new="self._tasks.fail(error)",
         slip="a damaged file is always repaired in place",
@@ -336,7 +336,7 @@ MUTANTS: Final = (
     Mutant(
         name="commit-index-of-a-failed-write-kept",
         within="LogWriter.write",
-        old="self._unwritten = unwritten",
+        old="self._pending_hard_state = unwritten",
         new="",
         slip="the same batch is repeated anyway",
         breaks="no commit index is stored without its entries",
@@ -346,7 +346,7 @@ MUTANTS: Final = (
     Mutant(
         name="dropped-segment-not-reused",
         within="RaftStorage.publish_compact",
-        old="self._spares.reuse(compaction.reusable)",
+        old="self._spares.reuse(compaction.reusable_path)",
         new="pass",
         slip="freed space can be allocated again",
         breaks="the log continues while another program takes all free space",
@@ -355,8 +355,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="checksums-of-a-failed-write-kept",
-        within="PageSums._forget_unsynced",
-        old="self.forget(self._unsynced)",
+        within="PageChecksums._forget_unsynced",
+        old="self.invalidate(self._unsynced)",
         new="",
         slip="readers find these pages in the WAL",
         breaks="a checkpoint that lacks space is not taken for damage",
@@ -375,7 +375,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="checkpoint-on-an-undecided-base",
-        within="_Run.start",
+        within="_DatabaseCheckpoint.start",
         old="confirm_base(hosted)",
         new="",
         slip="a base whose recording failed is not in force",
@@ -385,8 +385,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="full-leader-keeps-leading",
-        within="FullLeader.check",
-        old="self._env.tasks.spawn(self._hand_over())",
+        within="FullDiskHandoff.transfer_if_blocked",
+        old="self._env.tasks.spawn(self._transfer_leadership())",
         new="",
         slip="the others commit without it",
         breaks="a leader that cannot append hands over",
@@ -395,9 +395,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="follower-waits-for-a-stuck-checkpoint",
-        within="Checkpointer.room_to_apply",
-        old="self._databases.primary_room.is_set() or self.lacks_space",
-        new="self._databases.primary_room.is_set()",
+        within="Checkpointer.wait_for_wal_capacity",
+        old="self._databases.primary_wal_capacity.is_set() or self.lacks_space",
+        new="self._databases.primary_wal_capacity.is_set()",
         slip="a checkpoint will make room",
         breaks="a drop reaches every member of a full cluster",
         chosen_from="design",

@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.peers.contract import PeerIdentity, TransportLimits
 from dqlite_py.peers.frames import encode_frame, encode_message
-from dqlite_py.peers.handshake import MAGIC
+from dqlite_py.peers.handshake import HANDSHAKE_MAGIC
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft.messages import Entry, EntryKind, Message, MessageKind
 from dqlite_py.system.clock import SystemClock
@@ -47,7 +47,7 @@ def run_by_a_stranger() -> str:
 
 # What an unpickler takes for "call this function without arguments".
 PICKLED = f"c{__name__}\n{run_by_a_stranger.__name__}\n(tR.".encode()
-HELLO = [MAGIC, 1, 1, CLUSTER_ID, 1, 2, bytes(32), bytes(16), 1]
+HELLO = [HANDSHAKE_MAGIC, 1, 1, CLUSTER_ID, 1, 2, bytes(32), bytes(16), 1]
 APPEND = Message(
     MessageKind.APP,
     to=2,
@@ -135,7 +135,7 @@ def test_p10_entries_of_every_size_near_64_kib_arrive_whole() -> None:
         assert isinstance(handler, RecordingHandler)
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             tasks = [group.create_task(member.run()) for member in (receiver, sender)]
-            await until(lambda: sender.connected())
+            await until(lambda: sender.connected_peers())
             for size_bytes in SIZES:
                 handler.messages.clear()
                 sender.send(append_of(size_bytes))

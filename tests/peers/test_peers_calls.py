@@ -15,12 +15,12 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
-from dqlite_py.peers.contract import CallAnswer, TransportLimits
+from dqlite_py.peers.contract import PeerCallResult, TransportLimits
 from tests.kit.loop import run_virtual
 from tests.kit.members import SimMember, running, until
 from tests.kit.network import SimNetwork
 
-SMALL = TransportLimits(frame_bytes=64 << 10, send_queue_bytes=80 << 10, calls_in_flight=4)
+SMALL = TransportLimits(max_frame_bytes=64 << 10, send_queue_bytes=80 << 10, max_calls_in_flight=4)
 
 
 def pair(**options: TransportLimits) -> tuple[SimNetwork, SimMember, SimMember]:
@@ -28,17 +28,17 @@ def pair(**options: TransportLimits) -> tuple[SimNetwork, SimMember, SimMember]:
     return net, SimMember(net, 1, [2], **options), SimMember(net, 2, [], **options)
 
 
-def _bytes(payload: bytes) -> CallAnswer:
+def _bytes(payload: bytes) -> PeerCallResult:
     return payload
 
 
-def _future(payload: bytes) -> CallAnswer:
+def _future(payload: bytes) -> PeerCallResult:
     future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_later(0.01, future.set_result, payload)
     return future
 
 
-def _coroutine(payload: bytes) -> CallAnswer:
+def _coroutine(payload: bytes) -> PeerCallResult:
     async def answer() -> bytes:
         await asyncio.sleep(0.01)
         return payload
@@ -161,7 +161,7 @@ def test_a_call_without_an_answer_in_time_is_unknown_and_a_late_answer_is_ignore
         net, one, two = pair()
         answers: list[asyncio.Future[bytes]] = []
 
-        def never(*_: object) -> CallAnswer:
+        def never(*_: object) -> PeerCallResult:
             answers.append(net.loop.create_future())
             return answers[-1]
 

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from dqlite_py import errors
 from dqlite_py.peers.frames import (
-    HEADER_BYTES,
-    FrameCutter,
+    LENGTH_PREFIX_BYTES,
     FrameError,
-    decode_body,
+    FrameSplitter,
     decode_error,
+    decode_frame_body,
     decode_message,
     encode_failure,
     encode_frame,
@@ -55,8 +55,8 @@ message = st.builds(
 
 
 def body(frame: bytes) -> list[Any]:
-    assert int.from_bytes(frame[:HEADER_BYTES], "big") == len(frame) - HEADER_BYTES
-    return decode_body(frame[HEADER_BYTES:])
+    assert int.from_bytes(frame[:LENGTH_PREFIX_BYTES], "big") == len(frame) - LENGTH_PREFIX_BYTES
+    return decode_frame_body(frame[LENGTH_PREFIX_BYTES:])
 
 
 @given(message)
@@ -130,7 +130,7 @@ def test_an_error_of_a_newer_version_becomes_peer_failed() -> None:
 @given(st.binary(max_size=60))
 def test_any_bytes_decode_or_raise_frame_error(data: bytes) -> None:
     try:
-        content = decode_body(data)
+        content = decode_frame_body(data)
         decode_message(content)
     except FrameError:
         return
@@ -146,8 +146,8 @@ def test_any_array_is_a_message_or_a_frame_error(content: list[Any]) -> None:
 
 def test_a_deeply_nested_frame_is_refused() -> None:
     with pytest.raises(FrameError):
-        decode_body(b"\x91" * 100_000 + b"\x01")
-    assert decode_body(encode_frame([1])[HEADER_BYTES:]) == [1]
+        decode_frame_body(b"\x91" * 100_000 + b"\x01")
+    assert decode_frame_body(encode_frame([1])[LENGTH_PREFIX_BYTES:]) == [1]
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -155,18 +155,18 @@ def test_frames_are_found_however_their_bytes_arrive(seed: int) -> None:
     draw = random.Random(seed)
     sent = [draw.randbytes(draw.choice((0, 1, 3, 50, 5000))) for _ in range(200)]
     data = b"".join([encode_frame([body]) for body in sent])
-    cutter, found, at = FrameCutter(10_000), list[bytes](), 0
+    cutter, found, at = FrameSplitter(10_000), list[bytes](), 0
     while at < len(data):
         size = draw.choice((1, 2, 5, 100, 20_000))
-        cutter.cut(data[at : at + size], found.append)
+        cutter.feed(data[at : at + size], found.append)
         at += size
-    assert [decode_body(body)[0] for body in found] == sent
+    assert [decode_frame_body(body)[0] for body in found] == sent
 
 
 def test_a_frame_over_the_limit_is_refused_by_its_header_after_those_before_it() -> None:
-    cutter = FrameCutter(100)
+    cutter = FrameSplitter(100)
     whole, long = encode_frame([b"whole"]), encode_frame([bytes(200)])
     found: list[bytes] = []
     with pytest.raises(FrameError, match=r"limit.* 100"):
-        cutter.cut(whole + long[:HEADER_BYTES], found.append)
-    assert found == [whole[HEADER_BYTES:]]
+        cutter.feed(whole + long[:LENGTH_PREFIX_BYTES], found.append)
+    assert found == [whole[LENGTH_PREFIX_BYTES:]]

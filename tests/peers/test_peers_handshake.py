@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.client.calls import MEMBERS_GREETING, REFUSAL
+from dqlite_py.client.calls import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
 from dqlite_py.errors import AuthenticationFailed
-from dqlite_py.peers.contract import SPOKEN, PeerIdentity, TransportLimits
-from dqlite_py.peers.frames import decode_body, encode_frame, read_body
-from dqlite_py.peers.handshake import MAGIC, Epoch, Handshaker
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, TransportLimits
+from dqlite_py.peers.frames import decode_frame_body, encode_frame, read_frame_body
+from dqlite_py.peers.handshake import HANDSHAKE_MAGIC, ConnectionEpoch, Handshaker
 from tests.kit.loop import run_virtual
 from tests.kit.members import CLUSTER_ID, SECRET, SimMember, address, heartbeat, running, until
 from tests.kit.network import SimNetwork, SimStream
@@ -22,7 +22,7 @@ def network(seed: object = 1) -> SimNetwork:
 
 
 async def receive(stream: SimStream) -> list[Any]:
-    return decode_body(await read_body(stream, 1 << 20))
+    return decode_frame_body(await read_frame_body(stream, 1 << 20))
 
 
 async def ended(stream: SimStream) -> None:
@@ -37,7 +37,7 @@ def test_another_secret_is_refused_on_both_sides_in_one_line() -> None:
         one, two = SimMember(net, 1, [2], secret=b"a wrong cluster secret"), SimMember(net, 2, [1])
         async with running(one, two):
             await asyncio.sleep(5)
-            assert one.transport.connected() == two.transport.connected() == frozenset()
+            assert one.transport.connected_peers() == two.transport.connected_peers() == frozenset()
             told = "the cluster secrets differ"
             assert one.handler.disconnected == [(2, f"{address(2)}: {told}")]
             assert set(two.handler.rejected) == {told}
@@ -65,8 +65,8 @@ def test_a_client_that_looks_whose_port_it_is_gets_an_answer() -> None:
         async with running(two):
             await asyncio.sleep(0.01)
             stream = await net.node("client").connect(address(2))
-            stream.write(MEMBERS_GREETING)
-            assert (await read_body(stream, 1 << 20)).startswith(REFUSAL)
+            stream.write(PEER_HANDSHAKE_PROBE)
+            assert (await read_frame_body(stream, 1 << 20)).startswith(PEER_REJECTION_PREFIX)
 
     run_virtual(main)
 
@@ -90,16 +90,16 @@ def test_a_member_that_dials_itself_is_refused() -> None:
         two.transport.set_peers({3: [f"http://{address(2)}"]})
         async with running(one, two):
             await until(lambda: two.handler.rejected)
-            assert two.transport.connected() == frozenset()
+            assert two.transport.connected_peers() == frozenset()
 
     run_virtual(main)
 
 
 def _hello(**changes: Any) -> list[Any]:
     fields: dict[str, Any] = {
-        "magic": MAGIC,
-        "lowest": SPOKEN.lowest,
-        "highest": SPOKEN.highest,
+        "magic": HANDSHAKE_MAGIC,
+        "lowest": SUPPORTED_VERSIONS.lowest,
+        "highest": SUPPORTED_VERSIONS.highest,
         "cluster_id": CLUSTER_ID,
         "from_id": 1,
         "to_id": 2,
@@ -183,16 +183,23 @@ def test_no_common_protocol_version_is_refused_and_a_newer_hello_is_not() -> Non
             await asyncio.sleep(0.01)
             stream = await net.node("newer").connect(address(2))
             stream.write(
-                encode_frame(_hello(lowest=SPOKEN.highest + 1, highest=SPOKEN.highest + 2))
+                encode_frame(
+                    _hello(
+                        lowest=SUPPORTED_VERSIONS.highest + 1,
+                        highest=SUPPORTED_VERSIONS.highest + 2,
+                    )
+                )
             )
             kind, (name, (detail,)) = await receive(stream)
             assert (kind, name) == ("rejected", AuthenticationFailed.__name__)
-            spoken = f"protocol versions {SPOKEN.lowest} to {SPOKEN.highest}"
+            spoken = (
+                f"protocol versions {SUPPORTED_VERSIONS.lowest} to {SUPPORTED_VERSIONS.highest}"
+            )
             assert detail == f"{spoken} are spoken here"
             stream = await net.node("newer").connect(address(2))
             stream.write(encode_frame([*_hello(highest=9), "unknown field"]))
             challenge = await receive(stream)
-            assert challenge[:2] == ["challenge", SPOKEN.highest]
+            assert challenge[:2] == ["challenge", SUPPORTED_VERSIONS.highest]
 
     run_virtual(main)
 
@@ -254,7 +261,7 @@ def test_half_a_frame_and_then_silence_ends_with_the_handshake_timeout(sent: byt
 def test_strangers_are_bounded_and_members_get_in_once_they_are_gone() -> None:
     async def main() -> None:
         net = network()
-        two = SimMember(net, 2, [], limits=TransportLimits(unauthenticated_connections=3))
+        two = SimMember(net, 2, [], limits=TransportLimits(max_unauthenticated_connections=3))
         one = SimMember(net, 1, [2])
         async with running(two):
             await asyncio.sleep(0.01)
@@ -360,15 +367,15 @@ def test_an_attempt_older_than_the_live_connection_of_the_same_process_is_refuse
         net = network()
         two = SimMember(net, 2, [])
         identity = PeerIdentity(CLUSTER_ID, 1)
-        greet = Handshaker(identity, SECRET, random.Random(1), 4 << 10).greet
+        greet = Handshaker(identity, SECRET, random.Random(1), 4 << 10).initiate
         async with running(two):
             await asyncio.sleep(0.01)
             first = await net.node("member1").connect(address(2))
             second = await net.node("member1").connect(address(2))
-            await greet(second, 2, Epoch(bytes(16), attempt=2))
+            await greet(second, 2, ConnectionEpoch(bytes(16), attempt=2))
             with pytest.raises(AuthenticationFailed, match="a newer connection exists"):
-                await greet(first, 2, Epoch(bytes(16), attempt=1))
+                await greet(first, 2, ConnectionEpoch(bytes(16), attempt=1))
             third = await net.node("member1").connect(address(2))
-            await greet(third, 2, Epoch(bytes(15) + b"1", attempt=1))
+            await greet(third, 2, ConnectionEpoch(bytes(15) + b"1", attempt=1))
 
     run_virtual(main)

@@ -10,7 +10,10 @@ from tests.kit.members import SimMember, heartbeat, running, until
 from tests.kit.network import SimNetwork
 
 SMALL = TransportLimits(
-    frame_bytes=64 << 10, send_queue_bytes=80 << 10, send_queue_messages=100, calls_in_flight=4
+    max_frame_bytes=64 << 10,
+    send_queue_bytes=80 << 10,
+    send_queue_messages=100,
+    max_calls_in_flight=4,
 )
 
 
@@ -43,7 +46,7 @@ def test_messages_sent_while_the_connection_is_being_made_arrive() -> None:
             await asyncio.sleep(0)
             async with running(one):
                 await asyncio.sleep(5e-5)  # a connection takes 1e-4
-                assert one.transport.connected() == frozenset()
+                assert one.transport.connected_peers() == frozenset()
                 one.transport.send(heartbeat(1, 2, 7))
                 await until(lambda: two.handler.messages)
 
@@ -162,7 +165,7 @@ def test_the_connection_comes_back_after_it_broke_and_after_the_peer_restarted()
                 net.drop_connections("member1", "member2")
                 await until(lambda: len(one.handler.connected) == 2)
             net.crash("member2")
-            await until(lambda: not one.transport.connected())
+            await until(lambda: not one.transport.connected_peers())
             await asyncio.sleep(30)
             reborn = SimMember(net, 2, [1], life=1)
             async with running(reborn):
@@ -187,7 +190,7 @@ def test_a_silent_peer_is_given_up_on_both_sides_and_an_idle_one_is_kept() -> No
             net.cut("member2", "member1")
             net.cut("member1", "member2")
             await asyncio.sleep(10)
-            assert one.transport.connected() == frozenset()
+            assert one.transport.connected_peers() == frozenset()
             assert one.handler.disconnected != []
             net.heal()
             await one.until_connected()
@@ -202,7 +205,7 @@ def test_a_connection_that_takes_long_to_carry_what_was_sent_is_kept() -> None:
 
         def latency_s(_random: random.Random, _source: str, target: str) -> float:
             nonlocal free_s
-            if target == "member1" or not one.transport.connected():
+            if target == "member1" or not one.transport.connected_peers():
                 return 1e-3
             free_s = max(free_s, loop.time()) + 0.5
             return free_s - loop.time()
@@ -230,7 +233,7 @@ def test_a_removed_peer_is_disconnected_and_its_messages_go_nowhere() -> None:
             one.transport.set_peers({})
             one.transport.send(heartbeat(1, 2, 1))
             await asyncio.sleep(1)
-            assert one.transport.connected() == frozenset()
+            assert one.transport.connected_peers() == frozenset()
             assert two.handler.messages == []
 
     run_virtual(main)
@@ -246,7 +249,7 @@ def test_a_changed_peer_url_moves_the_connection() -> None:
             await asyncio.sleep(1)
             assert len(one.handler.connected) == 1, "the address in use is still listed"
             one.transport.set_peers({2: ["http://nowhere:1"]})
-            await until(lambda: not one.transport.connected())
+            await until(lambda: not one.transport.connected_peers())
             one.transport.set_peers({2: ["http://member2:2380"]})
             await one.until_connected()
 

@@ -7,14 +7,19 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.peers.contract import SPOKEN, Introduction, Versions
-from dqlite_py.peers.frames import HEADER_BYTES, decode_body, encode_frame, read_body
-from dqlite_py.peers.handshake import Epoch, Handshaker
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerInfo, VersionRange
+from dqlite_py.peers.frames import (
+    LENGTH_PREFIX_BYTES,
+    decode_frame_body,
+    encode_frame,
+    read_frame_body,
+)
+from dqlite_py.peers.handshake import ConnectionEpoch, Handshaker
 from tests.kit.loop import run_virtual
 from tests.kit.members import SimMember, address, heartbeat, running, until
 from tests.kit.network import SimNetwork
 
-OLD = Versions(2, 2)
+OLD = VersionRange(2, 2)
 
 
 def network(seed: object = 1) -> SimNetwork:
@@ -23,10 +28,15 @@ def network(seed: object = 1) -> SimNetwork:
 
 @pytest.mark.parametrize(
     ("first", "second", "agreed"),
-    [(SPOKEN, SPOKEN, 7), (SPOKEN, OLD, 2), (OLD, SPOKEN, 2), (SPOKEN, Versions(3, 8), 7)],
+    [
+        (SUPPORTED_VERSIONS, SUPPORTED_VERSIONS, 7),
+        (SUPPORTED_VERSIONS, OLD, 2),
+        (OLD, SUPPORTED_VERSIONS, 2),
+        (SUPPORTED_VERSIONS, VersionRange(3, 8), 7),
+    ],
 )
 def test_two_members_agree_on_the_highest_version_that_both_speak(
-    first: Versions, second: Versions, agreed: int
+    first: VersionRange, second: VersionRange, agreed: int
 ) -> None:
     async def main() -> None:
         net = network()
@@ -35,8 +45,8 @@ def test_two_members_agree_on_the_highest_version_that_both_speak(
         async with running(one, two):
             await one.until_connected()
             await two.until_connected()
-            assert [one.transport.introductions()[2].version] == [agreed]
-            assert [two.transport.introductions()[1].version] == [agreed]
+            assert [one.transport.peer_infos()[2].protocol_version] == [agreed]
+            assert [two.transport.peer_infos()[1].protocol_version] == [agreed]
             one.transport.send(heartbeat(1, 2, 5))
             await until(lambda: two.handler.messages)
 
@@ -50,9 +60,9 @@ def test_members_say_their_versions_and_addresses_and_old_ones_nothing() -> None
         old = SimMember(net, 3, [1], versions=OLD)
         async with running(new, other, old):
             await new.until_connected(2)
-            assert new.transport.introductions() == {
-                2: Introduction(SPOKEN.highest, "1.2", (f"http://{address(2)}",), "3.2"),
-                3: Introduction(2),
+            assert new.transport.peer_infos() == {
+                2: PeerInfo(SUPPORTED_VERSIONS.highest, "1.2", (f"http://{address(2)}",), "3.2"),
+                3: PeerInfo(2),
             }
 
     run_virtual(main)
@@ -64,17 +74,17 @@ def test_a_member_of_version_2_sends_and_gets_the_frames_of_version_2() -> None:
     async def main() -> None:
         net = network()
         got: list[Any] = []
-        read = read_body
+        read = read_frame_body
 
         async def recording(stream: Any, limit_bytes: int, begun: bytes = b"") -> bytes:
             body = await read(stream, limit_bytes, begun)
-            got.append(decode_body(body))
+            got.append(decode_frame_body(body))
             return body
 
         old, new = SimMember(net, 1, [2], versions=OLD), SimMember(net, 2, [])
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("dqlite_py.peers.handshake.read_body", recording)
-            patch.setattr("dqlite_py.peers.inbound.read_body", recording)
+            patch.setattr("dqlite_py.peers.handshake.read_frame_body", recording)
+            patch.setattr("dqlite_py.peers.inbound.read_frame_body", recording)
             async with running(old, new):
                 await old.until_connected()
         hello, challenge, proof, welcome = got
@@ -109,7 +119,7 @@ def test_a_removed_member_is_told_so_if_it_can_understand() -> None:
         one.handler.removed = {2, 3}
         async with running(one, new, old):
             await until(lambda: new.handler.told_removed)
-            assert new.transport.connected() == frozenset()
+            assert new.transport.connected_peers() == frozenset()
             await old.until_connected()
             assert old.handler.told_removed == []
 
@@ -141,10 +151,10 @@ def test_more_urls_than_a_hello_holds_are_left_out() -> None:
         async with running(one, two, far):
             await one.until_connected()
             await far.until_connected()
-            met = two.transport.introductions()
+            met = two.transport.peer_infos()
             assert (len(met[1].peer_urls), met[3]) == (
                 1,
-                Introduction(SPOKEN.highest, "1.3", sqlite="3.3"),
+                PeerInfo(SUPPORTED_VERSIONS.highest, "1.3", sqlite_version="3.3"),
             )
 
     run_virtual(main)
@@ -173,12 +183,12 @@ def test_words_that_are_not_understood_are_not_looked_at(words: object) -> None:
 
                 def altered(own: Handshaker, *told: Any) -> bytes:
                     return encode_frame(
-                        [*decode_body(hello(own, *told)[HEADER_BYTES:])[:-1], words]
+                        [*decode_frame_body(hello(own, *told)[LENGTH_PREFIX_BYTES:])[:-1], words]
                     )
 
                 patch.setattr(Handshaker, "_hello_frame", altered)
-                await handshaker.greet(stream, 2, Epoch(bytes(16), 1))
-            assert two.transport.introductions()[1].peer_urls == ()
+                await handshaker.initiate(stream, 2, ConnectionEpoch(bytes(16), 1))
+            assert two.transport.peer_infos()[1].peer_urls == ()
 
     run_virtual(main)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqltext import quote_identifier
 
 SCHEMA = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*' ORDER BY name"""
@@ -18,10 +18,10 @@ def typed(rows):
 def rows_of(connection, table, *, has_rowid=True):
     """Return the rowids and the rows of a table in storage order."""
     order = " ORDER BY _rowid_" if has_rowid else ""
-    rowids = f"SELECT _rowid_ FROM {quoted(table)}{order}"
+    rowids = f"SELECT _rowid_ FROM {quote_identifier(table)}{order}"
     return (
         list(connection.execute(rowids)) if has_rowid else [],
-        typed(connection.execute(f"SELECT * FROM {quoted(table)}{order}")),
+        typed(connection.execute(f"SELECT * FROM {quote_identifier(table)}{order}")),
     )
 
 
@@ -34,7 +34,7 @@ def contents(connection, words=()):
         has_rowid = not without_rowid and "using fts5vocab" not in definitions[name]
         found[f"rows of {name}"] = rows_of(connection, name, has_rowid=has_rowid)
         if kind == "virtual" and "using fts5(" in definitions[name]:
-            search = f"SELECT rowid FROM {quoted(name)}(?) ORDER BY rowid"
+            search = f"SELECT rowid FROM {quote_identifier(name)}(?) ORDER BY rowid"
             for word in words:
                 found[f"{word} in {name}"] = list(connection.execute(search, (word,)))
     if any("autoincrement" in sql for sql in definitions.values()):

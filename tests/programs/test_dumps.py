@@ -152,7 +152,7 @@ def test_a_file_with_unknown_modules_and_collations_is_dumped(tmp_path):
             VALUES ('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING unknown(a)')""")
     with closing(sqlite3.connect(":memory:")) as copy:
         copy.create_collation("mine", lambda left, right: (left > right) - (left < right))
-        copy.executescript("\n".join(dump.dumped(path)))
+        copy.executescript("\n".join(dump.dump_file(path)))
         assert copy.execute("SELECT * FROM t").fetchall() == [("x",)]
         assert copy.execute("SELECT name FROM sqlite_schema").fetchall() == [("t",), ("v",)]
 

@@ -7,10 +7,10 @@ import pytest
 from dqlite_py.raft import (
     Entry,
     HardState,
-    InvariantBroken,
     Message,
     MessageKind,
     ProgressState,
+    RaftInvariantBroken,
     Role,
 )
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
@@ -147,9 +147,9 @@ def test_append_at_or_below_the_commit_index_changes_nothing() -> None:
 def test_replacing_a_committed_entry_is_an_invariant_violation() -> None:
     log = Cluster(logs={2: [1, 1, 1]}, hard_states={2: HardState(1, 0, 3)})[2].log
     conflicting = (Entry(2, 2), Entry(2, 3))
-    with pytest.raises(InvariantBroken):
+    with pytest.raises(RaftInvariantBroken):
         log.try_append(1, 1, conflicting, 1)
-    with pytest.raises(InvariantBroken):
+    with pytest.raises(RaftInvariantBroken):
         log.append([Entry(2, 3)])
     assert [log.term(index) for index in (2, 3, 4)] == [1, 1, 1]
 
@@ -174,7 +174,7 @@ def test_heartbeat_never_commits_beyond_the_acknowledged_index() -> None:
 
 
 def test_stored_commit_index_outside_the_log_is_refused() -> None:
-    with pytest.raises(InvariantBroken):
+    with pytest.raises(RaftInvariantBroken):
         Cluster(hard_states={1: HardState(1, 0, 7)})
 
 
@@ -186,25 +186,25 @@ def test_log_that_does_not_match_is_caught_up_by_probing() -> None:
 
 
 def test_a_commit_notice_is_applied_without_a_response() -> None:
-    cluster = Cluster(commit_told_when_asked=True)
+    cluster = Cluster(defer_commit_notices=True)
     leader = cluster.elect(1)
     leader.propose([b"x"])
     cluster.settle()
     assert leader.commit == leader.last_index > cluster[2].commit
-    assert leader.commit_untold
-    (to_two, to_three) = leader.commit_news()
+    assert leader.has_unsent_commit
+    (to_two, to_three) = leader.take_commit_notices()
     assert (to_two.kind, to_two.to, to_three.to) == (MessageKind.COMMIT, 2, 3)
     cluster.deliver(to_two)
     assert cluster[2].commit == leader.commit
     assert cluster.take(lambda m: m.from_ == 2) == []
-    assert not leader.commit_untold
-    assert leader.commit_news() == []
+    assert not leader.has_unsent_commit
+    assert leader.take_commit_notices() == []
 
 
 def test_heartbeats_request_a_response_only_when_it_is_needed() -> None:
     cluster = Cluster(check_quorum=True)
     leader = cluster.elect(1)
-    leader.fit(ELECTION_TICK, answers_are_quick=True)
+    leader.adapt_to_latency(ELECTION_TICK, is_low_latency=True)
 
     def want_no_answer() -> list[bool]:
         cluster.work(1)
@@ -225,39 +225,39 @@ def test_heartbeats_request_a_response_only_when_it_is_needed() -> None:
     leader.tick()
     assert want_no_answer() == [False, False]
     cluster.settle()
-    leader.fit(ELECTION_TICK, answers_are_quick=False)
+    leader.adapt_to_latency(ELECTION_TICK, is_low_latency=False)
     leader.tick()
     assert want_no_answer() == [False, False]
 
 
 def test_the_next_entry_also_carries_the_commit_index() -> None:
-    cluster = Cluster(commit_told_when_asked=True)
+    cluster = Cluster(defer_commit_notices=True)
     leader = cluster.elect(1)
     leader.propose([b"x"])
     cluster.settle()
     before = leader.commit
     leader.propose([b"y"])
-    assert not leader.commit_untold
-    assert leader.commit_news() == []
+    assert not leader.has_unsent_commit
+    assert leader.take_commit_notices() == []
     cluster.settle()
     assert cluster[2].commit == cluster[3].commit == before
 
 
 def test_a_follower_that_catches_up_needs_a_commit_notice() -> None:
-    cluster = Cluster(commit_told_when_asked=True)
+    cluster = Cluster(defer_commit_notices=True)
     leader = cluster.elect(1)
     cluster.isolate(3)
     leader.propose([b"x"])
     cluster.settle()
-    leader.commit_news()
-    assert not leader.commit_untold
+    leader.take_commit_notices()
+    assert not leader.has_unsent_commit
     cluster.heal()
     leader.report_unreachable(3)
     for _ in range(2):
         leader.tick()
         cluster.settle()
     assert cluster[3].last_index == leader.last_index
-    for message in leader.commit_news():
+    for message in leader.take_commit_notices():
         cluster.deliver(message)
     assert cluster[3].commit == leader.commit
 
@@ -275,7 +275,7 @@ def test_a_commit_notice_is_ignored_if_the_log_may_differ() -> None:
 
 
 def test_a_follower_that_lacks_the_entry_gets_no_commit_notice() -> None:
-    cluster = Cluster(commit_told_when_asked=True)
+    cluster = Cluster(defer_commit_notices=True)
     leader = cluster.elect(1)
     cluster.isolate(3)
     leader.propose([b"x"])
@@ -284,18 +284,18 @@ def test_a_follower_that_lacks_the_entry_gets_no_commit_notice() -> None:
     storage = cluster.storages[1]
     storage.create_snapshot(leader.commit, cluster.conf_state, b"")
     storage.compact(leader.commit)  # it needs a snapshot, not a commit notice
-    assert [(message.to, message.kind) for message in leader.commit_news()] == [
+    assert [(message.to, message.kind) for message in leader.take_commit_notices()] == [
         (2, MessageKind.COMMIT)
     ]
     assert leader.progress[3].state is ProgressState.PROBE
 
 
 def test_only_a_leader_has_commit_notices() -> None:
-    cluster = Cluster(commit_told_when_asked=True)
+    cluster = Cluster(defer_commit_notices=True)
     leader = cluster.elect(1)
     leader.propose([b"x"])
     cluster.settle()
-    assert cluster[2].commit_news() == []
+    assert cluster[2].take_commit_notices() == []
     leader.step(Message(MessageKind.HEARTBEAT, to=1, from_=2, term=leader.term + 1))
-    assert not leader.commit_untold
-    assert leader.commit_news() == []
+    assert not leader.has_unsent_commit
+    assert leader.take_commit_notices() == []

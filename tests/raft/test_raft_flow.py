@@ -14,21 +14,21 @@ from dqlite_py.raft import (
     ConfChangeSingle,
     ConfChangeTransition,
     ConfChangeV2,
-    Config,
     ConfState,
     Entry,
     EntryKind,
     HardState,
     InvalidConfChange,
-    InvariantBroken,
     Message,
     MessageKind,
     ProgressState,
+    RaftInvariantBroken,
     RawNode,
+    RawNodeConfig,
     decode_conf_change,
     encode_conf_change,
 )
-from dqlite_py.raft.confchange import Changer, Configuration
+from dqlite_py.raft.confchange import Configuration, ConfigurationChanger
 from tests.kit.raft_cluster import Cluster, of_kind, storage_with
 from tests.kit.raft_storage import MemoryStorage
 
@@ -128,7 +128,7 @@ def test_unreachable_member_is_probed_and_recovers() -> None:
 def test_committed_entries_are_handed_out_within_the_limit() -> None:
     storage = storage_with(ConfState((1,)), [1] * 10, HardState(1, 0, 11))
     node = RawNode(
-        Config(
+        RawNodeConfig(
             id=1,
             storage=storage,
             random=random.Random(1),
@@ -194,14 +194,16 @@ def test_applying_waits_for_the_members_own_disk() -> None:
 
 def test_ready_and_advance_alternate() -> None:
     node = RawNode(
-        Config(id=1, storage=storage_with(ConfState((1,))), random=random.Random(1), applied=1)
+        RawNodeConfig(
+            id=1, storage=storage_with(ConfState((1,))), random=random.Random(1), applied=1
+        )
     )
     node.campaign()
     ready = node.ready()
-    with pytest.raises(InvariantBroken):
+    with pytest.raises(RaftInvariantBroken):
         node.ready()
     node.advance(ready)
-    with pytest.raises(InvariantBroken):
+    with pytest.raises(RaftInvariantBroken):
         node.advance(ready)
 
 
@@ -231,7 +233,7 @@ def test_contradictory_settings_are_refused(wrong: dict[str, int]) -> None:
         **wrong,
     }
     with pytest.raises(ValueError, match="must"):
-        RawNode(Config(**settings))  # type: ignore[arg-type]
+        RawNode(RawNodeConfig(**settings))  # type: ignore[arg-type]
 
 
 _singles = st.builds(
@@ -291,21 +293,23 @@ def test_simple_change_equals_the_same_change_through_a_joint_configuration(
     history: list[list[ConfChangeSingle]],
 ) -> None:
     start = [ConfChangeSingle(ConfChangeKind.ADD_NODE, 1)]
-    configuration, progress = Changer(Configuration(), {}, 10, 10, 0).simple(start)
+    configuration, progress = ConfigurationChanger(Configuration(), {}, 10, 10, 0).simple(start)
     for changes in history:
-        changer = Changer(configuration, progress, 10, 10, 0)
+        changer = ConfigurationChanger(configuration, progress, 10, 10, 0)
         try:
             simple, simple_progress = changer.simple(changes)
         except InvalidConfChange:
             continue
         joint, joint_progress = changer.enter_joint(changes, auto_leave=False)
-        left, left_progress = Changer(joint, joint_progress, 10, 10, 0).leave_joint()
+        left, left_progress = ConfigurationChanger(joint, joint_progress, 10, 10, 0).leave_joint()
         assert left == simple
         assert {m: str(p) for m, p in left_progress.items()} == {
             m: str(p) for m, p in simple_progress.items()
         }
         state = joint.conf_state()
-        restored, restored_progress = Changer(Configuration(), {}, 10, 10, 0).restore(state)
+        restored, restored_progress = ConfigurationChanger(Configuration(), {}, 10, 10, 0).restore(
+            state
+        )
         assert restored == joint
         assert {m: p.is_learner for m, p in restored_progress.items()} == {
             m: p.is_learner for m, p in joint_progress.items()

@@ -332,22 +332,22 @@ def test_first_election_is_early_with_a_majority_unless_there_is_a_leader() -> N
     cluster = Cluster(pre_vote=True, check_quorum=True)
     for member in (1, 2, 3):
         cluster[member].randomized_election_timeout = ELECTION_TICK
-    cluster[1].hasten_first_election()
+    cluster[1].shorten_first_election_timeout()
     assert cluster[1].election_elapsed == 0  # terms would grow faster than the clock
     cluster[1].term_floor = cluster[2].term_floor = 9
-    cluster[1].hasten_first_election()
+    cluster[1].shorten_first_election_timeout()
     for _ in range(2):
         cluster.tick(1, 1)
         cluster.settle()
     assert cluster[1].role is Role.LEADER
-    cluster[2].hasten_first_election()
+    cluster[2].shorten_first_election_timeout()
     cluster.tick(2, 2)
     assert cluster[2].role is Role.FOLLOWER
     # A member that starts later and campaigns before the leader's heartbeat gets no vote and
     # changes no term.
     late = cluster.restart(3)
     late.randomized_election_timeout, late.term_floor = ELECTION_TICK, 9
-    late.hasten_first_election()
+    late.shorten_first_election_timeout()
     cluster.tick(3, 2)
     assert late.role is Role.PRE_CANDIDATE
     cluster.settle()

@@ -7,14 +7,14 @@ import copy
 import pytest
 
 from dqlite_py.raft import (
-    CommittedElsewhere,
+    AcknowledgedEntriesLost,
+    CommittedEntryConflict,
     ConfState,
     Entry,
-    ForeignLog,
     HardState,
     Message,
     MessageKind,
-    OwnLogLost,
+    PeerLogDiverged,
     RawNode,
     Role,
     Snapshot,
@@ -46,7 +46,7 @@ def test_a_member_that_lost_committed_entries_detects_it_from_a_heartbeat() -> N
     leader = cluster.elect(1)
     old = _old_copy(cluster, 3, b"a", b"b")
     cluster.start(3, old)
-    with pytest.raises(OwnLogLost) as found:
+    with pytest.raises(AcknowledgedEntriesLost) as found:
         _heartbeats(cluster, 1, to=3)
     assert found.value.acknowledged == leader.commit
     assert found.value.last == old.last_index()
@@ -122,7 +122,7 @@ def test_a_member_with_commits_that_the_leader_lacks_stops_at_the_first_append()
     cluster, leader = _newer_than_the_others()
     leader.tick()
     cluster.work(1)
-    with pytest.raises(CommittedElsewhere) as found:
+    with pytest.raises(CommittedEntryConflict) as found:
         cluster.settle()
     assert (found.value.committed, found.value.leader_id) == (7, 1)
     del cluster.nodes[3]
@@ -134,7 +134,7 @@ def test_a_member_with_commits_that_the_leader_lacks_stops_at_the_first_append()
 def test_a_leader_survives_an_acknowledgement_beyond_its_log_and_names_the_sender() -> None:
     cluster, leader = _newer_than_the_others()
     beyond = Message(MessageKind.APP_RESP, to=1, from_=3, term=leader.term, index=7)
-    with pytest.raises(ForeignLog, match=r"entry 7.* 3"):
+    with pytest.raises(PeerLogDiverged, match=r"entry 7.* 3"):
         leader.step(beyond)
     leader.step(beyond)
     assert leader.progress[3].match == 0
@@ -148,7 +148,7 @@ def test_a_leader_survives_an_acknowledgement_beyond_its_log_and_names_the_sende
     # The next append starts at the end of the leader's log, and reveals the conflict.
     cluster.network.clear()
     leader.step(Message(MessageKind.HEARTBEAT_RESP, to=1, from_=3, term=leader.term))
-    with pytest.raises(CommittedElsewhere):
+    with pytest.raises(CommittedEntryConflict):
         cluster.settle()
 
 
@@ -162,7 +162,7 @@ def test_no_read_is_confirmed_against_entries_that_only_the_reader_has(compacted
     reader.step(Message(MessageKind.HEARTBEAT, to=3, from_=1, term=leader.term))
     reader.read_index(b"r")
     cluster.work(3)
-    with pytest.raises(CommittedElsewhere):
+    with pytest.raises(CommittedEntryConflict):
         cluster.settle(of_kind(MessageKind.READ_INDEX, MessageKind.READ_INDEX_RESP))
         cluster.tick(1)
         kinds = (MessageKind.HEARTBEAT, MessageKind.HEARTBEAT_RESP, MessageKind.READ_INDEX_RESP)
@@ -173,7 +173,7 @@ def test_no_read_is_confirmed_against_entries_that_only_the_reader_has(compacted
 def test_a_snapshot_of_another_history_is_not_mistaken_for_an_old_one() -> None:
     cluster, leader = _newer_than_the_others()
     snapshot = Snapshot(3, leader.term, ConfState((1, 2, 3)))
-    with pytest.raises(CommittedElsewhere):
+    with pytest.raises(CommittedEntryConflict):
         cluster[3].step(
             Message(MessageKind.SNAP, to=3, from_=1, term=leader.term, snapshot=snapshot)
         )
@@ -190,7 +190,7 @@ def test_an_append_that_conflicts_at_the_commit_index_itself_is_detected() -> No
         log_term=leader.term,
         entries=(Entry(leader.term, 8),),
     )
-    with pytest.raises(CommittedElsewhere):
+    with pytest.raises(CommittedEntryConflict):
         cluster[3].step(end)
 
 
@@ -220,7 +220,7 @@ def test_a_voter_that_may_have_lost_votes_causes_a_term_above_all_past_terms(
     cluster.heal()
     # Otherwise 1 would mistake its own entry for that of 2, or win the next election with its later
     # term.
-    with pytest.raises(CommittedElsewhere):
+    with pytest.raises(CommittedEntryConflict):
         _heartbeats(cluster, 2, to=1)
         cluster.settle()
 
@@ -242,7 +242,7 @@ def test_two_leaders_of_one_term_are_not_both_followed() -> None:
         for member in (1, 3):
             second = Message(kind, to=member, from_=2, term=leader.term)
             if kind is MessageKind.HEARTBEAT:
-                with pytest.raises(ForeignLog, match="voted twice"):
+                with pytest.raises(PeerLogDiverged, match="voted twice"):
                     cluster[member].step(second)
             else:
                 cluster[member].step(second)  # already reported in this term

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import (
-    LocalMessage,
+    LocalMessageFromPeer,
     Message,
     MessageKind,
     PeerNotFound,
@@ -61,11 +61,11 @@ def test_uncommitted_limit_is_freed_by_applying() -> None:
 def test_local_message_kinds_and_unknown_senders_are_refused() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
-    with pytest.raises(LocalMessage):
+    with pytest.raises(LocalMessageFromPeer):
         leader.step(Message(MessageKind.HUP, to=1, from_=2))
-    with pytest.raises(LocalMessage):
+    with pytest.raises(LocalMessageFromPeer):
         leader.step(Message(MessageKind.STORAGE_APPEND_RESP, to=1, from_=2, index=1))
-    with pytest.raises(LocalMessage):
+    with pytest.raises(LocalMessageFromPeer):
         leader.step(Message(MessageKind.APP_RESP, to=1, from_=2, index=2))  # without its term
     with pytest.raises(PeerNotFound):
         leader.step(Message(MessageKind.APP_RESP, to=1, from_=9, term=leader.term, index=1))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import (
-    Compacted,
     ConfChange,
     ConfChangeKind,
     ConfChangeSingle,
@@ -15,17 +14,18 @@ from dqlite_py.raft import (
     Entry,
     EntryKind,
     InvalidConfChange,
-    InvariantBroken,
+    LogCompacted,
     Message,
     MessageKind,
     ProposalDropped,
+    RaftInvariantBroken,
     Role,
     Snapshot,
 )
 from dqlite_py.raft.confchange import (
     INFINITE_INDEX,
-    Changer,
     Configuration,
+    ConfigurationChanger,
     JointConfig,
     MajorityConfig,
 )
@@ -54,7 +54,7 @@ def test_candidate_ignores_timeout_now() -> None:
     term = candidate.term
     candidate.step(Message(MessageKind.TIMEOUT_NOW, to=1, from_=2, term=term))
     assert (candidate.role, candidate.term) == (Role.CANDIDATE, term)
-    assert "ignored MsgTimeoutNow" in {event.what for event in cluster.events}
+    assert "ignored MsgTimeoutNow" in {event.description for event in cluster.events}
 
 
 def test_pre_vote_of_an_earlier_term_is_refused_with_the_present_one() -> None:
@@ -140,7 +140,7 @@ def test_removing_the_successor_ends_the_transfer() -> None:
 
 def test_leader_without_voters_commits_nothing() -> None:
     assert MajorityConfig().committed_index({1: 5}) == INFINITE_INDEX
-    assert JointConfig.of((1, 2, 3)).committed_index({1: 5, 2: 4}) == 4
+    assert JointConfig.from_ids((1, 2, 3)).committed_index({1: 5, 2: 4}) == 4
 
 
 def test_silent_follower_is_shown_as_inactive() -> None:
@@ -153,9 +153,9 @@ def test_silent_follower_is_shown_as_inactive() -> None:
     assert "inactive" not in str(leader.progress[1])
 
 
-def changer(state: ConfState) -> Changer:
-    start = Changer(Configuration(), {}, 1, 8, 0).restore(state)
-    return Changer(*start, 1, 8, 0)
+def changer(state: ConfState) -> ConfigurationChanger:
+    start = ConfigurationChanger(Configuration(), {}, 1, 8, 0).restore(state)
+    return ConfigurationChanger(*start, 1, 8, 0)
 
 
 def test_joint_configuration_is_left_before_anything_else_changes() -> None:
@@ -170,13 +170,13 @@ def test_joint_configuration_is_left_before_anything_else_changes() -> None:
 
 
 def test_member_that_is_voter_and_learner_is_an_invariant_violation() -> None:
-    with pytest.raises(InvariantBroken, match=r"voter.*learner"):
+    with pytest.raises(RaftInvariantBroken, match=r"voter.*learner"):
         changer(ConfState((1, 2), learners=(2,)))
 
 
 def test_log_returns_no_entries_before_its_start() -> None:
     log = RaftLog(storage_with(THREE, (1, 1, 1), start=5))
-    with pytest.raises(Compacted):
+    with pytest.raises(LogCompacted):
         log.slice(5, 7, NO_LIMIT)
     assert [entry.index for entry in log.slice(6, 8, NO_LIMIT)] == [6, 7]
 
@@ -185,13 +185,13 @@ def test_log_returns_no_entries_before_its_start() -> None:
 def test_applying_never_goes_back_or_ahead_of_the_commit_index(index: int) -> None:
     log = RaftLog(storage_with(THREE, (1, 1, 1), start=5))
     log.commit_to(6)
-    with pytest.raises(InvariantBroken, match="outside"):
+    with pytest.raises(RaftInvariantBroken, match="outside"):
         log.applied_to(index, 0)
 
 
 def test_gap_in_the_unstable_log_is_an_invariant_violation() -> None:
     log = RaftLog(storage_with(THREE, start=4))
-    with pytest.raises(InvariantBroken, match="gap"):
+    with pytest.raises(RaftInvariantBroken, match="gap"):
         log.append([Entry(1, 6)])
     assert log.unstable == []
 
@@ -207,11 +207,11 @@ def test_report_of_another_snapshot_keeps_the_one_being_installed() -> None:
 
 def test_memory_storage_refuses_gaps_and_outdated_snapshots() -> None:
     storage = storage_with(THREE, (1, 1, 1), start=5)
-    with pytest.raises(InvariantBroken, match="gap"):
+    with pytest.raises(RaftInvariantBroken, match="gap"):
         storage.append([Entry(1, 10)])
     with pytest.raises(SnapshotOutOfDate):
         storage.create_snapshot(5, THREE)
-    with pytest.raises(Compacted):
+    with pytest.raises(LogCompacted):
         storage.compact(5)
     assert storage.last_index() == 8
 
@@ -227,7 +227,7 @@ def test_compacted_log_without_a_snapshot_stops_the_leader() -> None:
     cluster.storages[1].snapshot = lambda _to: nothing  # type: ignore[method-assign, misc]
     cluster.heal()
     cluster.tick(1)
-    with pytest.raises(InvariantBroken, match="no snapshot"):
+    with pytest.raises(RaftInvariantBroken, match="no snapshot"):
         cluster.settle()
 
 
@@ -301,7 +301,7 @@ def test_leaving_a_joint_configuration_waits_for_a_transfer_to_end() -> None:
     leader.transfer_leader(3)
     cluster.settle()
     assert leader.conf_state.voters_outgoing == (1, 2, 3)
-    assert "not leaving joint configuration" in {event.what for event in cluster.events}
+    assert "not leaving joint configuration" in {event.description for event in cluster.events}
     cluster.heal()
     cluster.tick(1, 10)
     cluster.settle(lambda m: m.kind != MessageKind.TIMEOUT_NOW)

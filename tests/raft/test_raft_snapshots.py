@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import (
-    Compacted,
     ConfChange,
     ConfChangeKind,
     ConfState,
+    EntryUnavailable,
     HardState,
+    LogCompacted,
     Message,
     MessageKind,
     ProgressState,
     Role,
     Snapshot,
     SnapshotTemporarilyUnavailable,
-    Unavailable,
 )
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
 from tests.kit.raft_storage import MemoryStorage, SnapshotOutOfDate
@@ -202,12 +202,12 @@ def test_memory_storage_refuses_indexes_that_it_does_not_hold() -> None:
     storage.apply_snapshot(Snapshot(5, 2, _VOTERS))
     with pytest.raises(SnapshotOutOfDate):
         storage.apply_snapshot(Snapshot(5, 2, _VOTERS))
-    with pytest.raises(Compacted):
+    with pytest.raises(LogCompacted):
         storage.term(4)
-    with pytest.raises(Compacted):
+    with pytest.raises(LogCompacted):
         storage.entries(5, 6, 99)
-    with pytest.raises(Unavailable):
+    with pytest.raises(EntryUnavailable):
         storage.term(6)
-    with pytest.raises(Unavailable):
+    with pytest.raises(EntryUnavailable):
         storage.entries(6, 7, 99)
     assert storage.term(5) == 2

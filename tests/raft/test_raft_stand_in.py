@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from dqlite_py.raft import MessageKind, Role, Snapshot, SnapshotTemporarilyUnavailable
-from dqlite_py.raft.state import PATIENCE
+from dqlite_py.raft.state import WITNESS_ELECTION_TIMEOUTS
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
 
 
@@ -62,7 +62,7 @@ def test_server_that_lacks_an_entry_gets_it_and_the_leadership() -> None:
     _pass(cluster, 2 * ELECTION_TICK + 2, 3, 2)
     assert cluster[2].role is Role.LEADER
     assert cluster.data(2) == [b"x", b"y"]
-    began = [event.facts["node"] for event in cluster.events if event.what == "stands in"]
+    began = [event.fields["node"] for event in cluster.events if event.description == "stands in"]
     assert began == [3]
     cluster[2].propose([b"z"])
     cluster.settle()
@@ -82,7 +82,7 @@ def test_witness_does_not_campaign_for_a_server_that_it_cannot_bring_up_to_date(
     cluster = _site()
     _committed_without_2(cluster, b"x", b"y")
     cluster.compact(3)
-    led = _pass(cluster, (PATIENCE - 1) * ELECTION_TICK, 3, 2)
+    led = _pass(cluster, (WITNESS_ELECTION_TIMEOUTS - 1) * ELECTION_TICK, 3, 2)
     assert led == []
     assert cluster.data(2) == []
 
@@ -91,8 +91,12 @@ def test_witness_steps_down_if_no_server_makes_progress() -> None:
     cluster = _site()
     _committed_without_2(cluster, b"x", b"y")
     cluster.compact(3)
-    _pass(cluster, 4 * PATIENCE * ELECTION_TICK, 3, 2)
-    ends = [event for event in cluster.events if event.what.startswith("stepped down since nobody")]
+    _pass(cluster, 4 * WITNESS_ELECTION_TIMEOUTS * ELECTION_TICK, 3, 2)
+    ends = [
+        event
+        for event in cluster.events
+        if event.description.startswith("stepped down since nobody")
+    ]
     assert len(ends) >= 2
 
 
@@ -113,7 +117,7 @@ def test_returning_server_leads_and_brings_the_other_up_to_date(sees_witness: bo
 
 def test_witness_does_not_campaign_while_a_server_leads() -> None:
     cluster = _site()
-    _pass(cluster, 3 * PATIENCE * ELECTION_TICK, 1, 2, 3)
+    _pass(cluster, 3 * WITNESS_ELECTION_TIMEOUTS * ELECTION_TICK, 1, 2, 3)
     assert cluster[1].role is Role.LEADER
     assert not cluster.take(of_kind(MessageKind.PRE_VOTE))
 
@@ -121,7 +125,7 @@ def test_witness_does_not_campaign_while_a_server_leads() -> None:
 def test_witness_campaigns_for_a_server_that_does_not_know_that_it_votes() -> None:
     cluster = _site()
     _committed_without_2(cluster, b"x")
-    for _ in range((PATIENCE + 4) * ELECTION_TICK):
+    for _ in range((WITNESS_ELECTION_TIMEOUTS + 4) * ELECTION_TICK):
         if cluster[2].role is Role.FOLLOWER and not cluster[2].leader_id:
             cluster.tick(3)
         else:

@@ -16,8 +16,8 @@ import pytest
 from dqlite_py.raft import InvalidConfChange
 from dqlite_py.raft.confchange import (
     INFINITE_INDEX,
-    Changer,
     Configuration,
+    ConfigurationChanger,
     JointConfig,
     MajorityConfig,
     ProgressMap,
@@ -79,7 +79,7 @@ class _ConfChangeTable:
         self.last_index = 0
 
     def handle(self, directive: Directive) -> str:
-        changer = Changer(self.configuration, self.progress, self.last_index, 10, 0)
+        changer = ConfigurationChanger(self.configuration, self.progress, self.last_index, 10, 0)
         self.last_index += 1
         changes = parse_changes(directive.input)
         try:
@@ -147,8 +147,8 @@ def _slow_committed(voters: MajorityConfig, acked: dict[int, int]) -> int:
 
 def _quorum(directive: Directive) -> str:
     incoming, outgoing = _members(directive, "cfg"), _members(directive, "cfgj")
-    voters = JointConfig.of(incoming, outgoing)
-    swapped = JointConfig.of(outgoing, incoming)
+    voters = JointConfig.from_ids(incoming, outgoing)
+    swapped = JointConfig.from_ids(outgoing, incoming)
     if directive.command == "vote":
         votes = {member: value == "y" for member, value in _assigned(directive, "votes").items()}
         result = voters.vote_result(votes)

@@ -17,7 +17,7 @@ from dqlite_py.raft import (
     Ready,
     Role,
 )
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.driver import RaftDriver
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 
@@ -47,7 +47,7 @@ class Core:
         return Ready(None, None, (), (), None, (), messages, must_sync=False)
 
 
-def drive(core: Any, around: Any, log_worker: Any = None) -> Driver:
+def drive(core: Any, around: Any, log_worker: Any = None) -> RaftDriver:
     """Run ``core``; ``around`` is everybody to whom its outputs go."""
     storage: Any = SimpleNamespace(
         initial_state=lambda: (HardState(), None),
@@ -55,7 +55,7 @@ def drive(core: Any, around: Any, log_worker: Any = None) -> Driver:
         last_index=lambda: 0,
         publish=lambda _result: None,
     )
-    driver = Driver(partial_env(log_worker=log_worker, tasks=around), core, storage)
+    driver = RaftDriver(partial_env(log_worker=log_worker, tasks=around), core, storage)
     driver.connect(*[around] * 6)
     return driver
 
@@ -75,7 +75,7 @@ def test_outputs_of_the_core_wait_for_answers_unless_the_log_is_to_be_written(
         )
         driver = drive(core, around)
         driver.step(Message(MessageKind.APP_RESP))  # the last acknowledgement that was needed
-        driver.take_outputs()
+        driver.process_outputs()
         assert not given
         for _ in range(turns):
             assert not core.asked
@@ -106,9 +106,9 @@ def test_entries_that_waited_for_a_write_are_written_as_soon_as_it_has_ended() -
         )
         driver = drive(Core(0, first, second), around, SimpleNamespace(run=run))
         driver.step(Message(MessageKind.APP_RESP))
-        driver.take_outputs()
+        driver.process_outputs()
         driver.step(Message(MessageKind.APP_RESP))
-        driver.take_outputs()
+        driver.process_outputs()
         assert len(writes) == 1
         writes[0].set_result(object())  # what it holds is committed thereby, and answered
         await asyncio.sleep(0)

@@ -18,8 +18,8 @@ from dqlite_py.raft import (
     Ready,
     Role,
 )
-from dqlite_py.replica.commit_pacing import ApplyPace
-from dqlite_py.replica.driver import Driver
+from dqlite_py.replica.commit_pacing import ApplyBatcher
+from dqlite_py.replica.driver import RaftDriver
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.read_index import AppliedIndex
 from tests.kit.loop import run_virtual
@@ -38,7 +38,7 @@ class Held:
     def __init__(self) -> None:
         self.applied = AppliedIndex(0)
         self.handed: list[int] = []
-        self.pace = ApplyPace(self.applied, DELAY_S)
+        self.pace = ApplyBatcher(self.applied, DELAY_S)
         self.pace.applier = SimpleNamespace(submit=self._apply)  # type: ignore[assignment]
 
     def _apply(self, message: Message) -> None:
@@ -48,8 +48,8 @@ class Held:
 def test_entries_wait_for_company_while_more_is_coming_but_not_long() -> None:
     async def main() -> None:
         held = Held()
-        held.pace.hand_over([committed(1)], more_comes=True)
-        held.pace.hand_over([committed(2)], more_comes=True)
+        held.pace.add([committed(1)], more_expected=True)
+        held.pace.add([committed(2)], more_expected=True)
         await asyncio.sleep(DELAY_S * 0.9)
         assert held.handed == []
         await asyncio.sleep(DELAY_S * 0.2)
@@ -61,8 +61,8 @@ def test_entries_wait_for_company_while_more_is_coming_but_not_long() -> None:
 def test_the_last_entries_are_applied_at_once_after_those_before_them() -> None:
     async def main() -> None:
         held = Held()
-        held.pace.hand_over([committed(1)], more_comes=True)
-        held.pace.hand_over([committed(2)], more_comes=False)
+        held.pace.add([committed(1)], more_expected=True)
+        held.pace.add([committed(2)], more_expected=False)
         assert held.handed == [1, 2]
 
     run_virtual(main)
@@ -71,10 +71,10 @@ def test_the_last_entries_are_applied_at_once_after_those_before_them() -> None:
 def test_nothing_is_held_from_somebody_who_waits_for_it() -> None:
     async def main() -> None:
         held = Held()
-        held.pace.hand_over([committed(1)], more_comes=True)
-        held.applied.when(2, lambda: None)
+        held.pace.add([committed(1)], more_expected=True)
+        held.applied.call_when_applied(2, lambda: None)
         assert held.handed == [1]
-        held.pace.hand_over([committed(2)], more_comes=True)
+        held.pace.add([committed(2)], more_expected=True)
         assert held.handed == [1, 2]
 
     run_virtual(main)
@@ -83,7 +83,7 @@ def test_nothing_is_held_from_somebody_who_waits_for_it() -> None:
 def test_a_replica_that_stops_applies_no_more() -> None:
     async def main() -> None:
         held = Held()
-        held.pace.hand_over([committed(1)], more_comes=True)
+        held.pace.add([committed(1)], more_expected=True)
         held.pace.stop()
         await asyncio.sleep(DELAY_S * 2)
         assert held.handed == []
@@ -136,11 +136,11 @@ def test_who_waits_for_company(role: Role, kind: EntryKind, last_index: int, wai
         around: Any = SimpleNamespace(
             fail=pytest.fail, flush=lambda: None, check=lambda: None, submit=applied.append
         )
-        driver = Driver(partial_env(limits=limits, tasks=around), core, storage)
+        driver = RaftDriver(partial_env(limits=limits, tasks=around), core, storage)
         driver.connect(*[around] * 6)
         for _ in range(2):
-            driver.kick()
-            driver.take_outputs()
+            driver.schedule_outputs()
+            driver.process_outputs()
         assert applied == ([] if waits else [apply])
         await asyncio.sleep(limits.apply_delay_s)
         assert applied == [apply]

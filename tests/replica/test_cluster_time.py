@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.peers.contract import SPOKEN, Versions
-from dqlite_py.peers.wall_clock import WallClock
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
+from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.cluster_time import TOLERANCE_S, Offset, agreed_offset_s
+from dqlite_py.replica.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
 from tests.kit.loop import SimClock
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
@@ -21,7 +21,7 @@ from tests.kit.sim_scenes import isolate, leader_of, others_than, play
 
 EPOCH_S = 1_700_000_000.0  # the true time when a virtual loop starts
 NEXT_PING_S = 1.5
-WITHOUT_CLOCKS = Versions(2, 6)
+WITHOUT_CLOCKS = VersionRange(2, 6)
 
 
 def true_s() -> float:
@@ -30,7 +30,7 @@ def true_s() -> float:
 
 def set_clock(member: SimReplica, error_s: float) -> None:
     """Make a member's wall clock wrong by ``error_s`` until the member restarts."""
-    clock = member.parts.world.clock
+    clock = member.parts.seams.clock
     assert isinstance(clock, SimClock)
     clock.wall_offset_s = EPOCH_S + error_s
 
@@ -45,7 +45,7 @@ def error_of(member: SimReplica) -> float:
 class Versioned(SimReplica):
     """A member whose peer protocol can be changed for its next start."""
 
-    versions = SPOKEN
+    versions = SUPPORTED_VERSIONS
 
     def settings(self) -> ReplicaSettings:
         return replace(super().settings(), peer_versions=self.versions)
@@ -56,7 +56,7 @@ class VersionedCluster(SimCluster):
         return Versioned(self, number)
 
 
-async def restart_as(member: SimReplica, versions: Versions) -> None:
+async def restart_as(member: SimReplica, versions: VersionRange) -> None:
     assert isinstance(member, Versioned)
     await member.crash()
     member.versions = versions
@@ -71,7 +71,7 @@ def test_a_jump_of_one_clock_is_outvoted_at_once(tmp_path: Path, jump_s: float) 
         for _ in range(30):
             for member in cluster.members:
                 assert abs(error_of(member)) < 0.01
-                assert member.replica.cluster_time().steps == 0
+                assert member.replica.cluster_time().clock_steps == 0
             await asyncio.sleep(0.1)
 
     play(tmp_path, scene)
@@ -85,7 +85,7 @@ def test_a_jump_of_the_majority_is_one_step_on_every_member(tmp_path: Path) -> N
             await asyncio.sleep(NEXT_PING_S)
             for member in cluster.members:
                 assert error_of(member) == pytest.approx(jump_s, abs=0.01)
-                assert member.replica.cluster_time().steps == steps
+                assert member.replica.cluster_time().clock_steps == steps
 
     play(tmp_path, scene)
 
@@ -136,7 +136,7 @@ def test_pongs_that_waited_during_a_pause_do_not_set_the_time_back(
             await asyncio.sleep(0.005)
             assert not member.replica.cluster_time().is_reliable or abs(error_of(member)) < 0.1
         assert abs(error_of(member)) < 0.1
-        assert member.replica.cluster_time().steps == 0
+        assert member.replica.cluster_time().clock_steps == 0
 
     play(tmp_path, scene)
 
@@ -150,7 +150,7 @@ def test_a_lone_voter_trusts_its_own_clock_and_a_learner_has_no_vote(tmp_path: P
         assert abs(error_of(learner)) < 0.01
         set_clock(voter, -50.0)
         assert error_of(voter) == pytest.approx(-50.0)
-        assert voter.replica.cluster_time().steps == 1
+        assert voter.replica.cluster_time().clock_steps == 1
 
     play(tmp_path, scene, size=1)
 
@@ -168,12 +168,12 @@ def test_voters_of_an_older_version_do_not_count(tmp_path: Path) -> None:
 
 
 def test_a_slow_pong_keeps_the_precise_bounds_unless_it_contradicts_them() -> None:
-    clock = WallClock()
+    clock = PeerClockEstimate()
     clock.observe(1010.001, sent_s=10.0, received_s=10.002)
     clock.observe(1013.9, sent_s=11.0, received_s=14.0)
-    assert 999.99 < clock.lowest_s <= 1000.0 <= clock.highest_s < 1000.01
+    assert 999.99 < clock.min_offset_s <= 1000.0 <= clock.max_offset_s < 1000.01
     clock.observe(2016.0, sent_s=15.0, received_s=18.0)
-    assert (clock.lowest_s, clock.highest_s, clock.measured_s) == (1998.0, 2001.0, 15.0)
+    assert (clock.min_offset_s, clock.max_offset_s, clock.measured_at_s) == (1998.0, 2001.0, 15.0)
 
 
 def test_the_vote_matches_a_search_of_all_majorities() -> None:
@@ -181,18 +181,18 @@ def test_the_vote_matches_a_search_of_all_majorities() -> None:
         rng = random.Random(seed)
         voters = rng.randint(1, 7)
         offsets = [
-            Offset(rng.uniform(-2, 2), rng.choice((0.0, rng.uniform(0, 0.5))), "")
+            ClockOffset(rng.uniform(-2, 2), rng.choice((0.0, rng.uniform(0, 0.5))), "")
             for _ in range(rng.randint(0, voters))
         ]
         majorities = [
             group
             for group in itertools.combinations(offsets, voters // 2 + 1)
             if all(
-                abs(a.seconds - b.seconds) <= TOLERANCE_S + a.error_s + b.error_s
+                abs(a.seconds - b.seconds) <= CLOCK_TOLERANCE_S + a.error_s + b.error_s
                 for a, b in itertools.combinations(group, 2)
             )
         ]
-        agreed_s = agreed_offset_s(offsets, voters)
+        agreed_s = majority_clock_offset_s(offsets, voters)
         assert (agreed_s is not None) == bool(majorities), f"seed {seed}"
         if agreed_s is not None:
             spans = [(min(group).seconds, max(group).seconds) for group in majorities]

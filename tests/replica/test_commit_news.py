@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 
-from dqlite_py.replica.commit_pacing import CommitNews
+from dqlite_py.replica.commit_pacing import CommitNotifier
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import get, leader_of, others_than, play, put
@@ -18,14 +18,14 @@ LONG_S = 1.0
 
 
 def told_at(
-    scene: Callable[[CommitNews], Awaitable[None]], start_s: float | None = None
+    scene: Callable[[CommitNotifier], Awaitable[None]], start_s: float | None = None
 ) -> list[float]:
     """Play a scene; return when, since its begin, followers were told."""
 
     async def main() -> list[float]:
         loop = asyncio.get_running_loop()
         began_s, told = loop.time(), list[float]()
-        await scene(CommitNews(lambda: told.append(loop.time() - began_s), DELAY_S))
+        await scene(CommitNotifier(lambda: told.append(loop.time() - began_s), DELAY_S))
         await asyncio.sleep(LONG_S)
         return told
 
@@ -33,10 +33,10 @@ def told_at(
 
 
 def test_what_came_alone_is_told_at_once() -> None:
-    async def scene(news: CommitNews) -> None:
-        news.untold()
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
         await asyncio.sleep(DELAY_S * 2)
-        news.untold()
+        news.schedule_notification()
 
     first_s, second_s = told_at(scene)
     assert first_s == 0.0
@@ -44,12 +44,12 @@ def test_what_came_alone_is_told_at_once() -> None:
 
 
 def test_what_follows_another_waits_for_an_entry_but_not_long() -> None:
-    async def scene(news: CommitNews) -> None:
-        news.untold()
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
         await asyncio.sleep(DELAY_S / 2)
-        news.untold()
+        news.schedule_notification()
         await asyncio.sleep(DELAY_S / 2)
-        news.untold()  # newer news does not make it wait longer
+        news.schedule_notification()  # newer news does not make it wait longer
 
     first_s, second_s = told_at(scene)
     assert first_s == 0.0
@@ -57,32 +57,32 @@ def test_what_follows_another_waits_for_an_entry_but_not_long() -> None:
 
 
 def test_an_entry_brings_the_news_instead() -> None:
-    async def scene(news: CommitNews) -> None:
+    async def scene(news: CommitNotifier) -> None:
         for _ in range(10):
-            news.untold()
+            news.schedule_notification()
             await asyncio.sleep(DELAY_S / 3)
-            news.told()
+            news.cancel_notification()
 
     assert told_at(scene) == [0.0]
 
 
 def test_news_after_an_entry_has_its_whole_delay() -> None:
-    async def scene(news: CommitNews) -> None:
-        news.untold()
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
         await asyncio.sleep(DELAY_S * 0.5)
-        news.untold()
+        news.schedule_notification()
         await asyncio.sleep(DELAY_S * 0.8)
-        news.told()
-        news.untold()
+        news.cancel_notification()
+        news.schedule_notification()
 
     _, second_s = told_at(scene)
     assert DELAY_S * 2.3 <= second_s < DELAY_S * 2.4
 
 
 def test_nothing_is_told_after_the_end() -> None:
-    async def scene(news: CommitNews) -> None:
-        news.untold()
-        news.untold()
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
+        news.schedule_notification()
         news.stop()
 
     assert told_at(scene) == [0.0]
@@ -93,9 +93,9 @@ def test_no_moment_of_the_clock_keeps_the_timer_firing() -> None:
     moments = (random.Random(number).uniform(0.0, 100.0) for number in range(100_000))
     start_s = next(at_s for at_s in moments if (at_s + DELAY_S) - DELAY_S < at_s)
 
-    async def scene(news: CommitNews) -> None:
-        news.untold()
-        news.untold()
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
+        news.schedule_notification()
 
     assert len(told_at(scene, start_s)) == 2
 
@@ -110,7 +110,7 @@ def test_nobody_who_writes_or_reads_through_a_follower_waits_for_it(tmp_path: Pa
                 await put(leader_of(cluster), b"other")
                 assert await get(follower, b"other") == b"x"
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_news_delay_s=30.0))
+    play(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
 
 
 def test_who_reads_through_a_follower_does_not_wait_for_what_it_has_not_acknowledged(
@@ -132,4 +132,4 @@ def test_who_reads_through_a_follower_does_not_wait_for_what_it_has_not_acknowle
                 slowest_s = max(slowest_s, loop.time() - began_s)
         assert slowest_s < SMALL_LIMITS.tick_interval_s / 2
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_news_delay_s=30.0))
+    play(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import DqliteError, InvariantBroken, NewerFormat
-from dqlite_py.peers.contract import SPOKEN
-from dqlite_py.raft import Compacted, EntryKind
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS
+from dqlite_py.raft import EntryKind, LogCompacted
 from dqlite_py.replica import entries
-from dqlite_py.replica.entries import FramesEntry, Stamp
+from dqlite_py.replica.entries import CommitStamp, FramesEntry
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import JoiningReplica, join, peer_url
 from tests.kit.sim_scenes import (
@@ -39,13 +39,13 @@ from tests.replica.test_cluster_time import (
 
 YEAR_2099_S = 2.4e9
 WINDOW_S = 60.0
-WITH_WINDOW = replace(SMALL_LIMITS, deltas_after_s=WINDOW_S)
+WITH_WINDOW = replace(SMALL_LIMITS, downgrade_window_s=WINDOW_S)
 WITHOUT_TAIL = replace(SMALL_LIMITS, catch_up_entries=0)
 CONTENTS = (
     entries.encode_frames(7, 2, 5, b"note", b"frames"),
     entries.encode_frames(7, 2, 5, b"", b"frames", deltas=True),
     entries.encode_part(FramesEntry(7, 2, 5, b"note", b"frames"), 1, 2),
-    entries.encode_void(7, 2),
+    entries.encode_transaction_abort(7, 2),
     entries.encode_create("shop", 512, bytes(512), 99),
     entries.encode_create("shop", 512, bytes(512)),
     entries.encode_drop(7),
@@ -53,23 +53,23 @@ CONTENTS = (
 )
 
 
-def stamps_in(member: SimReplica) -> list[Stamp | None]:
+def stamps_in(member: SimReplica) -> list[CommitStamp | None]:
     """Return the stamps of the entries with content in a member's log."""
     log = member.log
     found = log.entries(log.first_index(), log.last_index() + 1, 1 << 30)
     return [entries.stamp_of(e.data) for e in found if e.kind is EntryKind.NORMAL and e.data]
 
 
-async def write(cluster: SimCluster) -> Stamp | None:
+async def write(cluster: SimCluster) -> CommitStamp | None:
     """Put a key through the leader, and return the stamp of that entry."""
     leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
     await put(leader, b"key", str(true_s()).encode())
     await leader.replica.flush_applied()
-    (entry,) = leader.replica.applied_after(leader.replica.applied_index - 1, 1)
+    (entry,) = leader.replica.applied_entries_after(leader.replica.applied_index - 1, 1)
     return entries.stamp_of(entry.data)
 
 
-async def stamped_write(cluster: SimCluster) -> Stamp:
+async def stamped_write(cluster: SimCluster) -> CommitStamp:
     stamp = await write(cluster)
     assert stamp is not None
     return stamp
@@ -102,7 +102,7 @@ class StartsMixed(VersionedCluster):
 
     def make_member(self, number: int) -> SimReplica:
         member = Versioned(self, number)
-        member.versions = WITHOUT_CLOCKS if number == 2 else SPOKEN
+        member.versions = WITHOUT_CLOCKS if number == 2 else SUPPORTED_VERSIONS
         return member
 
 
@@ -114,7 +114,7 @@ def test_a_stamp_changes_neither_the_content_nor_the_database(data: bytes) -> No
         stamped = entries.with_stamp(data, 1_700_000_000_123_456, *flags)
         assert entries.stamp_of(stamped) == (1_700_000_000.123456, *flags)
         assert entries.decode(stamped) == entries.decode(data)
-        assert entries.database_of(stamped) == entries.database_of(data)
+        assert entries.database_id_of(stamped) == entries.database_id_of(data)
 
 
 def test_a_truncated_stamp_and_a_newer_one_are_refused() -> None:
@@ -131,8 +131,8 @@ def test_a_truncated_stamp_and_a_newer_one_are_refused() -> None:
 def test_a_new_cluster_has_reliable_stamps_from_its_first_entry(tmp_path: Path, size: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         assert await write(cluster) == current()
-        assert set(map(type, stamps := stamps_in(leader_of(cluster)))) == {Stamp}
-        assert all(stamp and stamp.is_reliable and not stamp.is_stepped for stamp in stamps)
+        assert set(map(type, stamps := stamps_in(leader_of(cluster)))) == {CommitStamp}
+        assert all(stamp and stamp.is_reliable and not stamp.follows_clock_step for stamp in stamps)
 
     play(tmp_path, scene, size=size)
 
@@ -226,7 +226,7 @@ def test_a_leader_that_has_only_a_snapshot_continues_from_the_last_stamp(tmp_pat
 def test_stamps_begin_when_the_downgrade_window_has_passed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         assert await write(cluster) is None
-        await restart_as(cluster.members[1], SPOKEN)
+        await restart_as(cluster.members[1], SUPPORTED_VERSIONS)
         await asyncio.sleep(WINDOW_S - 5)
         assert await write(cluster) is None
         await asyncio.sleep(10)
@@ -241,7 +241,7 @@ def test_an_older_joiner_sees_no_stamp_and_gets_a_window_of_its_own(tmp_path: Pa
         joiner = await join(cluster, leader_of(cluster), OlderJoiner)
         await settle_follower(cluster, joiner)
         await write(cluster)
-        await restart_as(joiner, SPOKEN)
+        await restart_as(joiner, SUPPORTED_VERSIONS)
         await asyncio.sleep(WINDOW_S - 5)
         await write(cluster)
         await settle_follower(cluster, joiner)
@@ -312,7 +312,7 @@ async def _write_under_faults(cluster: SimCluster, rounds: int) -> None:
         with suppress(DqliteError):
             stamp = await stamped_write(cluster)
             assert stamp.unix_s >= last_s
-            assert not stamp.is_stepped
+            assert not stamp.follows_clock_step
             assert not stamp.is_reliable or started_s - 1 <= stamp.unix_s <= true_s() + 1
             last_s, reliable = stamp.unix_s, reliable + stamp.is_reliable
     assert reliable > rounds // 4
@@ -340,13 +340,13 @@ def test_reading_the_log_holds_nothing_but_a_hold_does_even_across_a_restart(
         member.replica.retain_log_after(0)  # before the first iteration of ``run``
         await write(cluster)
         await member.replica.checkpoint()
-        assert member.replica.applied_after(1, 1)[0].index == 2
+        assert member.replica.applied_entries_after(1, 1)[0].index == 2
         member.replica.retain_log_after(30)
-        assert member.replica.applied_after(5, 1)[0].index == 6
+        assert member.replica.applied_entries_after(5, 1)[0].index == 6
         await member.replica.checkpoint()
-        assert member.replica.applied_after(30, 1)[0].index == 31
-        with pytest.raises(Compacted):
-            member.replica.applied_after(29, 1)
+        assert member.replica.applied_entries_after(30, 1)[0].index == 31
+        with pytest.raises(LogCompacted):
+            member.replica.applied_entries_after(29, 1)
 
     play(tmp_path, scene, size=1)
 
@@ -358,8 +358,10 @@ def test_a_flush_waits_for_an_acknowledged_write_that_the_local_disk_lacks(tmp_p
         before = leader.replica.applied_index
         slow_down(leader, "raft-log", 0.5)
         await put(leader, b"key")
-        assert not leader.replica.applied_after(before, 1 << 20)
+        assert not leader.replica.applied_entries_after(before, 1 << 20)
         await leader.replica.flush_applied()
-        assert [entry.index for entry in leader.replica.applied_after(before, 1)] == [before + 1]
+        assert [entry.index for entry in leader.replica.applied_entries_after(before, 1)] == [
+            before + 1
+        ]
 
     play(tmp_path, scene)

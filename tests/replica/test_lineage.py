@@ -32,7 +32,9 @@ sys.stdout.buffer.write(catalog.encode(catalog.decode(sys.stdin.buffer.read()).w
 
 @pytest.mark.parametrize("value", [0, 1, (1 << 32) - 1, 1 << 32, 1 << 63, (1 << 64) - 1])
 def test_every_value_of_the_new_fields_is_stored(value: int) -> None:
-    catalog = replace(BRANCHED, parent_id=value, branch_index=value, stamps=StampState(value))
+    catalog = replace(
+        BRANCHED, parent_cluster_id=value, branch_index=value, stamp_state=StampState(value)
+    )
     assert catalogs.decode(catalogs.encode(catalog)) == catalog
 
 
@@ -50,7 +52,7 @@ def test_a_release_reads_the_catalogue_and_preserves_the_lineage(commit: str, pa
 def test_a_reset_by_a_release_does_not_inherit_the_lineage() -> None:
     old_id, new_id = (number.to_bytes(8, "big") for number in (BRANCHED.cluster_id, 1 << 63))
     after_reset = catalogs.decode(catalogs.encode(BRANCHED).replace(old_id, new_id, 1))
-    assert after_reset == replace(BRANCHED, cluster_id=1 << 63, parent_id=0, branch_index=0)
+    assert after_reset == replace(BRANCHED, cluster_id=1 << 63, parent_cluster_id=0, branch_index=0)
 
 
 class Branched(SimReplica):
@@ -59,7 +61,9 @@ class Branched(SimReplica):
         manifest = manifests.load(self.disk, self.path)
         assert manifest is not None
         catalog = catalogs.decode(manifest.payload)
-        payload = catalogs.encode(replace(catalog, parent_id=LINEAGE[0], branch_index=LINEAGE[1]))
+        payload = catalogs.encode(
+            replace(catalog, parent_cluster_id=LINEAGE[0], branch_index=LINEAGE[1])
+        )
         manifests.store(self.disk, self.path, replace(manifest, payload=payload))
 
 
@@ -77,6 +81,6 @@ def test_the_lineage_reaches_a_joiner_and_survives_trims_and_restarts(tmp_path: 
             await member.replica.checkpoint()
             await member.crash()
             await member.start()
-            assert member.replica.lineage == LINEAGE
+            assert member.replica.branch_origin == LINEAGE
 
     play(tmp_path, scene, size=1, kind=BranchedCluster)

@@ -13,9 +13,9 @@ from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.log_pace import LogPace
+from dqlite_py.replica.log_pace import LogWriteDispatcher
 
-LIMITS = ReplicaLimits(short_write_bytes=1000, short_write_s=0.002)
+LIMITS = ReplicaLimits(max_inline_log_write_bytes=1000, max_inline_log_write_s=0.002)
 
 
 class Site:
@@ -27,13 +27,13 @@ class Site:
         self.asked: list[str] = []
         self.error: Exception | None = None
         clock = SimpleNamespace(now_s=lambda: self.now_s)
-        self.pace = LogPace(self, self, clock, LIMITS)  # type: ignore[arg-type]
+        self.pace = LogWriteDispatcher(self, self, clock, LIMITS)  # type: ignore[arg-type]
 
     async def run(self, job: Callable[[], Any]) -> Any:
         self.asked.append("thread")
         return job()
 
-    async def run_short(self, job: Callable[[], Any]) -> Any:
+    async def run_inline_if_idle(self, job: Callable[[], Any]) -> Any:
         self.asked.append("spot")
         return job()
 

@@ -79,7 +79,7 @@ def keep_ignorant_of_commits(member: SimReplica) -> None:
 def lengthen(member: SimReplica, count: int) -> None:
     """Append ``count`` empty entries to the log of a leader."""
     member.raw.propose([b""] * count)
-    member.driver.kick()
+    member.driver.schedule_outputs()
 
 
 async def another_leader(cluster: SimCluster, old: SimReplica) -> SimReplica:

@@ -186,7 +186,7 @@ def test_p9_a_restart_of_all_without_any_snapshot_keeps_everything(
             if compacted:
                 await member.replica.checkpoint()
                 assert member.first_index > 20
-        assert not any(member.snapshots.sent for member in cluster.members)
+        assert not any(member.snapshots.sent_count for member in cluster.members)
         await cluster.stop()
         for member in cluster.members:
             member.disk.crash()  # the processes are gone, and so are their locks

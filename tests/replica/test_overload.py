@@ -48,7 +48,7 @@ def test_only_overloaded_members_wait_longer_for_their_leader(
     async def main() -> None:
         limits = SMALL_LIMITS
         if is_timeout_fixed:
-            limits = replace(limits, election_ticks_max=limits.election_ticks)
+            limits = replace(limits, max_election_ticks=limits.election_ticks)
         cluster = SimCluster(seed, tmp_path, limits=limits)
         await cluster.start()
         await cluster.settle()

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import leader_of, play, put
 
-LIMITS = replace(SMALL_LIMITS, entry_frames_bytes_max=1 << 20)
+LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20)
 
 
 def test_requests_share_entries_again_after_a_batch_was_too_large(tmp_path: Path) -> None:

@@ -20,6 +20,6 @@ def test_what_came_during_a_checkpoint_counts_once_the_saved_pages_are_freed() -
     others: Any = SimpleNamespace(index=0)
     checkpointer = Checkpointer(partial_env(), cast(Any, databases), others, others, others)
     checkpointer._held_bytes = database.saved_bytes  # as a complete checkpoint leaves it
-    database.saved_bytes, databases.wal_bytes = 0, LIMITS.steps_wal_bytes_max
-    checkpointer.poke()
-    assert checkpointer._wanted.is_set()
+    database.saved_bytes, databases.wal_bytes = 0, LIMITS.max_maintenance_wal_bytes
+    checkpointer.request_if_due()
+    assert checkpointer._requested.is_set()

@@ -12,8 +12,8 @@ import pytest
 
 from dqlite_py.errors import CopyRefused, DiskFailed, TooManyRequests
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.replica.entries import PartEntry, decode
-from dqlite_py.replica.export import MOST_COPIES
+from dqlite_py.replica.entries import TransactionPartEntry, decode
+from dqlite_py.replica.export import MAX_OPEN_COPIES
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put, settle_follower
 from tests.kit.sql_cluster import NAME, SqlCluster, execute
@@ -38,7 +38,7 @@ def test_all_copies_are_of_one_index(tmp_path: Path, leads: bool) -> None:
         member = leader if leads else others_than(cluster, leader)[0]
         await leader.replica.databases.create(NAME, quota_bytes=1 << 30)
         await execute(leader, "CREATE TABLE t(n INTEGER PRIMARY KEY)")
-        await member.replica.barrier()
+        await member.replica.read_barrier()
 
         async def write() -> None:  # a row is always in before its key is
             for number in range(200):
@@ -71,7 +71,7 @@ def test_few_exist_at_a_time_and_none_stays(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")
-        copies = [await leader.replica.copy_all() for _ in range(MOST_COPIES)]
+        copies = [await leader.replica.copy_all() for _ in range(MAX_OPEN_COPIES)]
         with pytest.raises(TooManyRequests):
             await leader.replica.copy_all()
         for copy in copies:
@@ -97,16 +97,18 @@ def test_a_copy_between_the_parts_of_a_transaction_names_the_first(tmp_path: Pat
         isolate(cluster, follower)  # the rest comes after the copy
         copy = await follower.replica.copy_all()
         await writing
-        (entry,) = follower.log.entries(copy.changes_from, copy.changes_from + 1, 1 << 20)
+        (entry,) = follower.log.entries(
+            copy.partial_transaction_index, copy.partial_transaction_index + 1, 1 << 20
+        )
         part = decode(entry.data)
-        assert isinstance(part, PartEntry)
+        assert isinstance(part, TransactionPartEntry)
         assert part.number == 0
-        assert copy.changes_from <= copy.index
+        assert copy.partial_transaction_index <= copy.index
         copy.close()
         cluster.network.heal()
         await settle_follower(cluster, follower)
         copy = await follower.replica.copy_all()
-        assert copy.changes_from == 0
+        assert copy.partial_transaction_index == 0
         copy.close()
         await asyncio.sleep(0.1)
 

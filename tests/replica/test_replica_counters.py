@@ -10,11 +10,11 @@ import pytest
 
 from dqlite_py.errors import RequestTimeout
 from dqlite_py.raft import Entry, EntryKind, Message, MessageKind, Role
-from dqlite_py.replica.applier import Applier
+from dqlite_py.replica.applier import EntryApplier
 from dqlite_py.replica.counters import ReplicaCounters
 from dqlite_py.replica.limits import ReplicaLimits
 from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.replica.snapshot_receiver import Installer
+from dqlite_py.replica.snapshot_receiver import SnapshotInstaller
 from tests.kit.loop import SimClock, run_virtual
 from tests.kit.replica_env import partial_env
 
@@ -25,7 +25,7 @@ def test_a_read_that_nobody_confirms_is_slow_first_and_failed_then() -> None:
             SimClock(asyncio.get_running_loop()),
             prefix=b"reader",
             timeout_s=2.0,
-            most_waiting=100,
+            max_waiting=100,
             begin=lambda _context: None,
             when_applied=lambda _index, _callback: None,
         )
@@ -33,12 +33,12 @@ def test_a_read_that_nobody_confirms_is_slow_first_and_failed_then() -> None:
         seen = set()
         for _ in range(30):
             await asyncio.sleep(0.1)
-            barrier.check()
-            seen.add((barrier.slow, barrier.failed))
+            barrier.check_timeouts()
+            seen.add((barrier.retried_rounds, barrier.timed_out_reads))
         with pytest.raises(RequestTimeout):
             await reading
         assert {(0, 0), (1, 0)} <= seen
-        assert barrier.failed == 1
+        assert barrier.timed_out_reads == 1
 
     run_virtual(scene)
 
@@ -73,12 +73,12 @@ def test_entries_that_take_long_to_apply_are_counted_and_told() -> None:
         env = partial_env(
             applied=applied, clock=clock, counters=counters, limits=limits, warn=report
         )
-        applier = Applier(env, around, around, around, around)
+        applier = EntryApplier(env, around, around, around, around)
         applier.connect(around, around, around)
         running = asyncio.ensure_future(applier.run())
         entry = Entry(term=1, index=5, kind=EntryKind.CONF_CHANGE, data=b"")
         applier.submit(Message(MessageKind.STORAGE_APPLY, entries=(entry,)))
-        await applier.idle()
+        await applier.wait_idle()
         assert (counters.slow_applies, counters.apply_s.count, applied.index) == (1, 1, 5)
         assert told == [("applying entries took long", {"taken_s": 0.3, "index": 5, "entries": 1})]
         running.cancel()
@@ -100,7 +100,7 @@ def test_a_snapshot_is_shown_as_being_installed_until_it_is() -> None:
         def take(_message: Message) -> None:
             raise Stop
 
-        installer = Installer(
+        installer = SnapshotInstaller(
             partial_env(applied=AppliedIndex(1), counters=counters),
             SimpleNamespace(take=take),  # type: ignore[arg-type]
             SimpleNamespace(),  # type: ignore[arg-type]
@@ -112,10 +112,10 @@ def test_a_snapshot_is_shown_as_being_installed_until_it_is() -> None:
         message = Message(MessageKind.STORAGE_APPEND)
         installing = asyncio.ensure_future(installer.install(message))
         await asyncio.sleep(0.1)
-        assert counters.installing
+        assert counters.is_installing_snapshot
         lock.release()
         with pytest.raises(Stop):
             await installing
-        assert not counters.installing
+        assert not counters.is_installing_snapshot
 
     run_virtual(scene)

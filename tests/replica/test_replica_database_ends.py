@@ -84,8 +84,8 @@ def test_a_copy_of_a_database_that_is_dropped_meanwhile_is_whole_or_refused(
         await settle_follower(cluster, member)
         assert await rows(member, "app") == ["old"]
         database = hosted_by(member, "app").db
-        assert database._opened is not None
-        readers = database._opened.readers
+        assert database._connections is not None
+        readers = database._connections.readers
         busy = readers._idle.pop()
         reader = busy.connection
         reader.execute("BEGIN")

@@ -63,7 +63,7 @@ def test_a_database_made_by_a_follower_is_written_and_read_everywhere(tmp_path: 
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
         await follower.replica.databases.create("app", quota_bytes=1 << 20)
-        (status,) = follower.replica.databases.listed()
+        (status,) = follower.replica.databases.list_databases()
         assert (status.name, status.quota_bytes) == ("app", 1 << 20)
         await write(leader, "app", MAKE)
         await asyncio.gather(*(write(leader, "app", f"INSERT INTO t(b) VALUES({n})") for n in "12"))
@@ -107,7 +107,7 @@ def test_there_are_no_more_databases_than_allowed(tmp_path: Path) -> None:
         assert found[:2] == [None, None]
         assert all(isinstance(one, TooManyDatabases) for one in found[2:])
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, databases_max=2))
+    play(tmp_path, scene, limits=replace(SMALL_LIMITS, max_databases=2))
 
 
 def test_a_dropped_database_is_gone_with_its_files_and_its_name_is_free(tmp_path: Path) -> None:
@@ -193,10 +193,12 @@ def test_a_failed_speculation_stops_its_own_database_alone(tmp_path: Path) -> No
         leader = await made(cluster)
         await put(leader, b"before")
         app, primary = hosted_by(leader, "app"), hosted_by(leader, "etcd")
-        leader.leadership.speculation_failed(app)
+        leader.leadership.roll_back_speculation(app)
         assert leader.replica.is_leader
         await put(leader, b"k")
-        await cluster.wait_for(lambda: app.rollback_count and not app.rolling_back, "the rollback")
+        await cluster.wait_for(
+            lambda: app.rollback_count and not app.is_rolling_back, "the rollback"
+        )
         assert await write(leader, "app", "INSERT INTO t(b) VALUES(1) RETURNING b") == [(1,)]
         assert primary.rollback_count == 0
         await assert_identical(cluster)
@@ -219,7 +221,7 @@ def test_a_snapshot_brings_every_database(tmp_path: Path) -> None:
         await assert_identical(cluster)
         assert behind.snapshots_received == 1
         assert await rows(behind, "app") == ["x"]
-        assert [status.name for status in behind.replica.databases.listed()] == ["app"]
+        assert [status.name for status in behind.replica.databases.list_databases()] == ["app"]
 
     play(tmp_path, scene)
 
@@ -231,7 +233,7 @@ def test_another_quota_outlives_restarts_and_travels_with_snapshots(tmp_path: Pa
         await settle_follower(cluster, behind)
         await behind.crash()
         await other.replica.databases.set_quota("app", 1 << 20)
-        (status,) = other.replica.databases.listed()
+        (status,) = other.replica.databases.list_databases()
         assert status.quota_bytes == 1 << 20
         await other.crash()  # its log has the entry
         await other.start()
@@ -240,7 +242,7 @@ def test_another_quota_outlives_restarts_and_travels_with_snapshots(tmp_path: Pa
         await assert_identical(cluster)
         assert behind.snapshots_received == 1
         for member in cluster.members:
-            (status,) = member.replica.databases.listed()
+            (status,) = member.replica.databases.list_databases()
             assert status.quota_bytes == 1 << 20
         with pytest.raises(DatabaseNotFound):
             await leader.replica.databases.set_quota("etcd", 1)
@@ -253,13 +255,13 @@ def test_an_idle_database_has_no_connections_and_does_not_hold_the_log(tmp_path:
         leader = await made(cluster)
         follower = others_than(cluster, leader)[0]
         await settle_follower(cluster, follower)
-        assert hosted_by(follower, "app").db.dormant  # pages arrive without any
+        assert hosted_by(follower, "app").db.is_dormant  # pages arrive without any
         first = leader.first_index
         await put_many(leader, "k", 250)
-        assert hosted_by(leader, "app").db.dormant
+        assert hosted_by(leader, "app").db.is_dormant
         assert leader.first_index > first + 100
         assert await rows(leader, "app") == []
-        assert not hosted_by(leader, "app").db.dormant
+        assert not hosted_by(leader, "app").db.is_dormant
         await leader.crash()
         await cluster.settle()
         await assert_identical(cluster)
@@ -301,11 +303,11 @@ def test_the_version_of_a_read_is_never_ahead_of_what_it_saw(tmp_path: Path) -> 
             )
             seen.append((version, found))
 
-        counts = {app.last_frames: 0}
+        counts = {app.last_write_index: 0}
         for number in range(1, 30):
             reading = [asyncio.ensure_future(read()) for _ in range(3)]
             await write(leader, "app", f"INSERT INTO t(b) VALUES({number})")
-            counts[app.last_frames] = number
+            counts[app.last_write_index] = number
             await asyncio.gather(*reading)
         assert all(found >= counts[version] for version, found in seen)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.errors import Fatal
-from dqlite_py.peers.contract import SPOKEN, Versions
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.raft import EntryKind
 from dqlite_py.replica import entries
 from dqlite_py.replica.assembly import ReplicaSettings
@@ -29,7 +29,7 @@ from tests.kit.sim_scenes import (
 )
 from tests.replica.test_replica_healing import damage, healed
 
-WAITING = replace(SMALL_LIMITS, deltas_after_s=60.0)
+WAITING = replace(SMALL_LIMITS, downgrade_window_s=60.0)
 
 
 def deltas_in(member: SimReplica, first: int = 0) -> list[int]:
@@ -45,7 +45,7 @@ def deltas_in(member: SimReplica, first: int = 0) -> list[int]:
 
 async def with_deltas(cluster: SimCluster) -> SimReplica:
     """Return the leader once it logs deltas."""
-    await cluster.wait_for(lambda: leader_of(cluster).parts.leadership.deltas(), "deltas")
+    await cluster.wait_for(lambda: leader_of(cluster).parts.leadership.can_log_deltas(), "deltas")
     return leader_of(cluster)
 
 
@@ -53,7 +53,7 @@ class OlderAtFirst(SimReplica):
     """A member of a version that reads whole pages only, up to its first restart."""
 
     def settings(self) -> ReplicaSettings:
-        versions = Versions(2, 4) if self.lives == 1 else SPOKEN
+        versions = VersionRange(2, 4) if self.lives == 1 else SUPPORTED_VERSIONS
         return replace(super().settings(), peer_versions=versions)
 
 
@@ -93,13 +93,16 @@ def test_nobody_logs_deltas_before_all_read_them_and_an_upgrade_can_not_be_taken
         await older.crash()
         await older.start()
         await cluster.wait_for(
-            lambda: all(m.replica.peer_protocol() == SPOKEN.highest for m in cluster.members),
+            lambda: all(
+                m.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest
+                for m in cluster.members
+            ),
             "the upgrade",
         )
         leader = leader_of(cluster)
         await put_many(leader, "b", 10)
         assert not deltas_in(leader)
-        await cluster.wait_for(leader.parts.leadership.deltas, "the time is over", 100.0)
+        await cluster.wait_for(leader.parts.leadership.can_log_deltas, "the time is over", 100.0)
         await put_many(leader, "c", 10)
         assert deltas_in(leader)
         await assert_identical(cluster)
@@ -120,11 +123,12 @@ def test_who_joins_with_an_older_version_reads_whole_pages_and_so_does_its_upgra
         assert joiner.snapshots_received
         assert not deltas_in(joiner)
         assert await get(joiner, b"b9", serializable=True)
-        assert joiner.replica.peer_protocol() == 4
+        assert joiner.replica.common_protocol_version() == 4
         await joiner.crash()
         await joiner.start()
         await cluster.wait_for(
-            lambda: leader.replica.peer_protocol() == SPOKEN.highest, "the upgrade"
+            lambda: leader.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest,
+            "the upgrade",
         )
         await put_many(leader, "c", 10)
         await settle_follower(cluster, joiner)
@@ -157,7 +161,7 @@ def test_a_checkpoint_torn_by_a_power_cut_leaves_what_deltas_rest_on(
         leader.disk.fault = None
         await leader.crash()
         await leader.start()
-        assert any(next(one.undo.images(one.base), None) for one in leader.hosted)
+        assert any(next(one.undo_file.saved_pages(one.base_index), None) for one in leader.hosted)
         await cluster.wait_for(lambda: cluster.leader, "a leader on the data as it is")
         assert await get(leader_of(cluster), b"b19")
         await assert_identical(cluster)

@@ -10,16 +10,18 @@ from typing import Any
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
 from dqlite_py.sqlite import statements as direct
-from dqlite_py.sqlite.statements import Found, look
+from dqlite_py.sqlite.statements import DirectQueryResult, run_direct_query
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play
 
-LIMITS = replace(SMALL_LIMITS, direct_readers=1)
+LIMITS = replace(SMALL_LIMITS, max_caller_thread_readers=1)
 
 
-def read(member: SimReplica, sql: str = "SELECT b FROM t", values: Any = ()) -> Found | None:
-    query = partial(look, sql=sql, parameters=values)
-    return member.replica.databases.read_directly("app", query)
+def read(
+    member: SimReplica, sql: str = "SELECT b FROM t", values: Any = ()
+) -> DirectQueryResult | None:
+    query = partial(run_direct_query, sql=sql, parameters=values)
+    return member.replica.databases.read_on_caller_thread("app", query)
 
 
 def seen(member: SimReplica) -> list[Any] | None:
@@ -52,7 +54,7 @@ def test_speculation_is_never_seen(tmp_path: Path) -> None:
         def rows(session: Any) -> int:
             return len(list(session.execute("SELECT * FROM t")))
 
-        await cluster.wait_for(lambda: app.db.read_now(rows) == 2, "the speculation")
+        await cluster.wait_for(lambda: app.db.read_inline(rows) == 2, "the speculation")
         assert seen(old) is None
         taken_back = app.rollback_count + 1
         while app.rollback_count < taken_back:
@@ -74,7 +76,7 @@ def test_a_read_during_which_a_rollback_came_is_void(tmp_path: Path) -> None:
             app.rollback_count += 1
             return len(list(session.execute("SELECT * FROM t")))
 
-        assert app.read_directly(query) is None
+        assert app.read_on_caller_thread(query) is None
 
     play(tmp_path, scene, limits=LIMITS)
 
@@ -114,10 +116,10 @@ def test_what_needs_an_explanation_is_left_to_others(tmp_path: Path, monkeypatch
         found = read(leader, many, (2500,))
         assert found is not None
         assert found.rows == [(n,) for n in range(1, 2501)]
-        monkeypatch.setattr(direct, "ROOM_BYTES", 100_000)
+        monkeypatch.setattr(direct, "MAX_DIRECT_RESULT_BYTES", 100_000)
         assert read(leader, many, (2500,)) is None
         assert seen(leader) == ["old"], "nothing of this keeps the connection"
-        primary = leader.replica.databases.read_directly("etcd", lambda session: 1)
+        primary = leader.replica.databases.read_on_caller_thread("etcd", lambda session: 1)
         assert primary is None, "its tables hold passwords"
 
     play(tmp_path, scene, limits=LIMITS)
@@ -130,7 +132,7 @@ def test_a_disk_that_fails_a_reader_fails_the_replica(tmp_path: Path) -> None:
         def query(session: Any) -> int:
             raise DiskFailed(path="app", detail="unreadable")
 
-        assert leader.replica.databases.read_directly("app", query) is None
+        assert leader.replica.databases.read_on_caller_thread("app", query) is None
         await cluster.wait_for(lambda: leader.parts.tasks._error, "the replica knows")
 
     play(tmp_path, scene, limits=LIMITS)

@@ -11,9 +11,9 @@ import pytest
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.peers.contract import TransportCounters
 from dqlite_py.raft import RawNode
-from dqlite_py.replica.distances import Distances, timeout_wanted_ms
+from dqlite_py.replica.distances import PeerLatencyMonitor, recommended_election_timeout_ms
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.status.findings import Answer, Sight, findings
+from dqlite_py.status.findings import ClusterView, ServerReport, diagnose_cluster
 from tests.kit.loop import run_virtual
 from tests.kit.raft_cluster import Cluster
 from tests.kit.replica_env import partial_env
@@ -25,7 +25,7 @@ from tests.kit.sim_cluster import SimCluster
     [(0.0, 0), (0.2, 0), (0.5, 0), (0.51, 1600), (0.7, 2100), (2.0, 6000)],
 )
 def test_an_election_timeout_holds_two_round_trips(round_trip_s: float, wanted_ms: int) -> None:
-    assert timeout_wanted_ms(round_trip_s, 1.0) == wanted_ms
+    assert recommended_election_timeout_ms(round_trip_s, 1.0) == wanted_ms
 
 
 class Around:
@@ -58,13 +58,13 @@ class LeapingClock:
 
 def distances(
     around: Around, limits: ReplicaLimits, told: list[tuple[str, str]]
-) -> tuple[Distances, RawNode]:
+) -> tuple[PeerLatencyMonitor, RawNode]:
     def warn(_event: str, facts: dict[str, Any]) -> None:
         told.append((facts["peer"], facts["remedy"]))
 
     core = Cluster((1, *around.peers()), check_quorum=True)[1]
     env = partial_env(limits=limits, clock=LeapingClock(), warn=warn)
-    return Distances(env, core, cast(Any, around)), core
+    return PeerLatencyMonitor(env, core, cast(Any, around)), core
 
 
 @pytest.mark.parametrize(
@@ -87,22 +87,22 @@ def test_the_election_timeout_follows_the_nearer_half(
     around = Around({one: [trip_s] * 10 for one, trip_s in trips_s.items()})
     around.away = away
     measured, core = distances(around, ReplicaLimits(), [])
-    measured.check()
-    assert (core.election_tick, core.answers_are_quick) == (ticks, quick)
+    measured.adapt_if_due()
+    assert (core.election_tick, core.is_low_latency) == (ticks, quick)
     assert ticks <= core.randomized_election_timeout < 2 * ticks
 
 
 def test_a_timeout_that_was_given_stays_and_a_warning_is_given_once() -> None:
     told: list[tuple[str, str]] = []
     around = Around({2: [5.0] * 9 + [0.2], 3: [0.7] * 9})
-    measured, core = distances(around, ReplicaLimits(election_ticks_max=10), told)
+    measured, core = distances(around, ReplicaLimits(max_election_ticks=10), told)
     for _ in range(3):
-        measured.check()
+        measured.adapt_if_due()
     assert told == []
     around.counters.peers[3].last_round_trips_s.append(0.9)
     around.away.add(2)
     for _ in range(3):
-        measured.check()
+        measured.adapt_if_due()
     assert told == [("3", "start all members with --election-timeout=2100")]
     assert core.election_tick == 10
 
@@ -121,7 +121,7 @@ def test_a_leader_stays_however_far_away_the_others_are(tmp_path: Path) -> None:
             term = leader.replica.term
             await asyncio.sleep(60)
             assert (cluster.leader, leader.replica.term) == (leader, term)
-            assert set(leader.replica.figures.timeouts_wanted_ms().values()) == {0}
+            assert set(leader.replica.stats.recommended_election_timeouts_ms().values()) == {0}
         await leader.crash()
         await cluster.wait_for(lambda: cluster.leader, "another leader")
         cluster.network.latency_s = lambda _random, _source, _target: 1e-3
@@ -133,18 +133,18 @@ def test_a_leader_stays_however_far_away_the_others_are(tmp_path: Path) -> None:
 def test_the_status_says_what_to_set() -> None:
     names = [rpc_pb2.Member(ID=at, name=f"n{at}") for at in (1, 2)]
     seen = admin_pb2.SeenMember(id=2, connected=True, election_timeout_wanted_ms=2100)
-    answer = Answer(
+    answer = ServerReport(
         "10.0.0.1:2379",
         rpc_pb2.StatusResponse(
             header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=1), leader=1, raftTerm=2
         ),
         tuple(names),
-        is_earlier=False,
-        described=admin_pb2.DescribeResponse(version="1.0", others=[seen]),
+        lacks_describe=False,
+        description=admin_pb2.DescribeResponse(version="1.0", others=[seen]),
         certificate=None,
     )
-    sight = Sight(0.0, (answer,), ())
+    sight = ClusterView(0.0, (answer,), ())
     assert (
         "n2 is too far from other members for their election timeout: "
         "start all members with --election-timeout=2100"
-    ) in [one.text for one in findings(sight, sight, 0.0)]
+    ) in [one.text for one in diagnose_cluster(sight, sight, 0.0)]

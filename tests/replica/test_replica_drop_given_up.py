@@ -19,7 +19,7 @@ def test_a_client_gives_up_while_a_database_is_dropped(tmp_path: Path, interacti
         leader = leader_of(cluster)
         await leader.replica.databases.create("app")
         await write(leader, "app", MAKE)
-        held = await leader.replica.databases.hold("app", 2.0) if interactive else None
+        held = await leader.replica.databases.begin_transaction("app", 2.0) if interactive else None
         before = leader.last_index
         dropping = asyncio.ensure_future(leader.replica.databases.drop("app"))
         while leader.last_index == before:

@@ -13,9 +13,9 @@ import pytest
 
 from dqlite_py.errors import CopyRefused, TooManyRequests
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
-from dqlite_py.replica.export import MOST_COPIES
+from dqlite_py.replica.export import MAX_OPEN_COPIES
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import leader_of, others_than, play, put, put_many
 
@@ -58,8 +58,8 @@ def test_a_copy_under_writes_is_what_was_committed_at_its_index(
         assert sha256(image).digest() == copy.sha256
         session = opened(tmp_path, image)
         assert session.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-        machine = EtcdMachine()
-        machine.reloaded(session)
+        machine = EtcdStateMachine()
+        machine.reload_state(session)
         keys = session.execute("SELECT COUNT(*) FROM revisions").fetchall()[0][0]
         assert machine.revision == keys + 1  # a whole number of puts
         assert keys < 80
@@ -81,7 +81,7 @@ def test_a_client_that_does_not_read_holds_up_neither_writes_nor_checkpoints(
         await anext(chunks)
         await put_many(leader, "more", 200)
         await leader.replica.checkpoint()
-        assert leader.hosted[0].base > copy.index
+        assert leader.hosted[0].base_index > copy.index
         copy.close()
 
     play(tmp_path, scene)
@@ -90,11 +90,11 @@ def test_a_client_that_does_not_read_holds_up_neither_writes_nor_checkpoints(
 def test_few_copies_exist_at_a_time(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         replica = leader_of(cluster).replica
-        copies = [await replica.copy_primary() for _ in range(MOST_COPIES)]
+        copies = [await replica.copy_primary() for _ in range(MAX_OPEN_COPIES)]
         with pytest.raises(TooManyRequests):
             await replica.copy_primary()
         copies[0].close()
-        await gone_but(leader_of(cluster), MOST_COPIES - 1)
+        await gone_but(leader_of(cluster), MAX_OPEN_COPIES - 1)
         again = await replica.copy_primary()
         for copy in (*copies[1:], again):
             copy.close()
@@ -119,7 +119,7 @@ def test_a_caller_that_leaves_early_leaves_no_file(tmp_path: Path) -> None:
             await asyncio.wait([copying])
         await asyncio.sleep(1.0)
         assert copies_of(leader) == []
-        for copy in [await leader.replica.copy_primary() for _ in range(MOST_COPIES)]:
+        for copy in [await leader.replica.copy_primary() for _ in range(MAX_OPEN_COPIES)]:
             copy.close()
 
     play(tmp_path, scene)
@@ -135,7 +135,7 @@ def test_what_a_crash_leaves_goes_at_the_next_start(tmp_path: Path) -> None:
         assert copies_of(member)
         await member.start()
         assert copies_of(member) == []
-        await member.replica.ready()
+        await member.replica.wait_ready()
 
     play(tmp_path, scene)
 

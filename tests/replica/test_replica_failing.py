@@ -43,7 +43,7 @@ def test_an_append_repeated_after_a_failed_write_is_not_acknowledged(tmp_path: P
         def failed(error: BaseException) -> None:
             fail(error)
             step(appends[-1])  # the leader, or the network, repeats it before the tasks have ended
-            driver.take_outputs()
+            driver.process_outputs()
 
         def send(message: Message, *, soon: bool = True) -> None:
             if message.kind is MessageKind.APP_RESP and not message.reject:
@@ -91,7 +91,7 @@ def test_a_snapshot_that_overtakes_the_replay_of_the_log_ends_it(tmp_path: Path)
         assert behind.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_entries=1000))
+    play(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
 
 
 def test_a_database_whose_entry_a_snapshot_has_replaced_has_an_unknown_outcome(

@@ -29,13 +29,13 @@ from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
 
 KIB = 1 << 10
 _LITTLE_MEMORY = replace(
-    SMALL_LIMITS, checkpoint_hard_bytes=256 * KIB, checkpoint_soft_bytes=64 * KIB
+    SMALL_LIMITS, wal_hard_limit_bytes=256 * KIB, wal_soft_limit_bytes=64 * KIB
 )
 _IN_PARTS = replace(
     SMALL_LIMITS,
-    undivided_frames_bytes_max=6 * KIB,
-    part_frames_bytes_max=4 * KIB,
-    deltas_after_s=0.0,
+    multi_part_threshold_bytes=6 * KIB,
+    max_part_frames_bytes=4 * KIB,
+    downgrade_window_s=0.0,
 )
 
 
@@ -104,7 +104,7 @@ def test_the_log_of_a_dropped_database_is_freed_when_space_is_short(tmp_path: Pa
         await leader.replica.checkpoint()
         assert leader.log.first_index() < 10  # all of it is kept for slow followers
         leader.disk.fill()
-        leader.parts.checkpointer.space_is_short(True, leader.replica.applied_index)
+        leader.parts.checkpointer.update_space_pressure(True, leader.replica.applied_index)
         await asyncio.sleep(5.0)
         files = leader.disk.files()
         assert sum(path.endswith(".seg") for path in files) == 1
@@ -121,7 +121,7 @@ def test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory(tmp_pa
         await asyncio.sleep(1.0)
         for member in cluster.members:
             _refuse_writes(member, "/app-")
-        while leader.parts.databases.room.is_set():
+        while leader.parts.databases.wal_capacity.is_set():
             await _sql(leader, "INSERT INTO t(b) VALUES(randomblob(200000))")
         await asyncio.sleep(10.0)
         for member in cluster.members:
@@ -228,7 +228,7 @@ def test_a_copy_whose_checkpoint_lacks_space_is_refused(tmp_path: Path) -> None:
         await put_many(leader, "k", 5)
         _refuse_writes(leader, ".sqlite")
         assert isinstance(await outcome_of(leader.replica.copy_all()), CopyRefused)
-        await leader.parts.page_checks.round()
+        await leader.parts.scrubber.scrub_all()
         leader.disk.fault = None
         (await leader.replica.copy_all()).close()
         _assert_all_run(cluster)
@@ -254,7 +254,7 @@ def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing
             if found == "pwrite" and ".sums" in path:  # the database file has its new pages
                 disk.cut_power_at = disk.changes
 
-        await cluster.wait_for(member.parts.leadership.deltas, "deltas")
+        await cluster.wait_for(member.parts.leadership.can_log_deltas, "deltas")
         await put_many(member, "k", 40)
         for value in (b"1", b"2"):  # the second one creates the undo file
             await member.replica.checkpoint()
@@ -276,7 +276,10 @@ def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing
         _assert_all_run(cluster)
 
     limits = replace(
-        SMALL_LIMITS, deltas_after_s=0.0, checkpoint_entries=1000, checkpoint_soft_bytes=1 << 20
+        SMALL_LIMITS,
+        downgrade_window_s=0.0,
+        checkpoint_interval_entries=1000,
+        wal_soft_limit_bytes=1 << 20,
     )
     play(tmp_path, scene, seed=seed, size=1, kind=ReservingCluster, limits=limits)
 
@@ -376,7 +379,7 @@ def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
         keys = await _do_everything(cluster, victim)
         victim.disk.fault = None
         victim.disk.evict()
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         _assert_all_run(cluster)
         for member in cluster.members:
             await member.crash()
@@ -419,12 +422,12 @@ def test_any_operation_of_a_repair_may_lack_space(tmp_path: Path, step: int) -> 
         await asyncio.sleep(1.0)
         for first in range(0, 60, step):
             await damaged.replica.checkpoint()
-            healed = damaged.parts.counters.healed_databases
+            healed = damaged.parts.counters.repaired_databases
             damaged.disk.flip(damaged.primary.db.path, 3000)
             damaged.disk.fault = shortage = _Shortage(first, 1)
-            await damaged.parts.page_checks.round()
+            await damaged.parts.scrubber.scrub_all()
             await cluster.wait_for(
-                lambda n=healed: damaged.parts.counters.healed_databases > n, "another file"
+                lambda n=healed: damaged.parts.counters.repaired_databases > n, "another file"
             )
             damaged.disk.fault = None
             await damaged.crash()

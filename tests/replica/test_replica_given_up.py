@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.journal.log_writer import StorageLimits
+from dqlite_py.journal.log_writer import LogStorageLimits
 from tests.kit import sim_cluster
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import (
@@ -72,14 +72,14 @@ def test_a_copy_given_up_lets_nothing_uncovered_into_the_file(tmp_path: Path, se
         assert len(found) == 1, found  # all rows have changed together
         await assert_identical(cluster)
 
-    play(tmp_path, scene, seed=seed, limits=replace(SMALL_LIMITS, checkpoint_entries=1000))
+    play(tmp_path, scene, seed=seed, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))
 
 
 def test_a_commit_index_that_nobody_waits_for_may_begin_a_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log on the event loop did not hear of the segment, and could not read its entries."""
-    tiny = StorageLimits(segment_bytes=4096, first_segment_bytes=4096, cache_bytes=1)
+    tiny = LogStorageLimits(segment_bytes=4096, first_segment_bytes=4096, cache_bytes=1)
     monkeypatch.setattr(sim_cluster, "SMALL_STORAGE", tiny)
 
     async def scene(cluster: SimCluster) -> None:
@@ -94,7 +94,7 @@ def test_a_commit_index_that_nobody_waits_for_may_begin_a_segment(
         for index in range(storage.first_index(), storage.last_index() + 1):
             storage.entries(index, index + 1, 1)
 
-    play(tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, checkpoint_entries=10_000))
+    play(tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=10_000))
 
 
 @pytest.mark.parametrize("after_s", [0.15, 0.35, 0.55, 0.75, 0.95])
@@ -120,9 +120,9 @@ def test_a_trim_given_up_is_made_good_by_the_next(tmp_path: Path, after_s: float
 
     limits = replace(
         SMALL_LIMITS,
-        checkpoint_entries=10_000,
-        checkpoint_soft_bytes=64 << 20,
-        checkpoint_hard_bytes=64 << 20,
+        checkpoint_interval_entries=10_000,
+        wal_soft_limit_bytes=64 << 20,
+        wal_hard_limit_bytes=64 << 20,
         catch_up_entries=0,
     )
     play(tmp_path, scene, size=1, limits=limits)

@@ -73,7 +73,7 @@ def test_leadership_that_anybody_may_take_is_not_offered_to_the_dead(
         gone = followers.pop(dead)
         await gone.crash()
         await cluster.wait_for(
-            lambda: gone.number not in leader.transport.connected(), "its connection ended"
+            lambda: gone.number not in leader.transport.connected_peers(), "its connection ended"
         )
         async with asyncio.timeout(ELECTION_S):
             await leader.replica.transfer_leadership(0)

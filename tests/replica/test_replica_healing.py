@@ -16,9 +16,9 @@ import pytest
 from dqlite_py.errors import CopyRefused, DamagedPage, NoSoundCopy, SnapshotDamaged
 from dqlite_py.replica import hosted
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.page_checks import damage_of
+from dqlite_py.replica.page_checks import find_btree_damage
 from dqlite_py.replica.space import SMALLEST_FLOORS
-from dqlite_py.vfs.sums import UNKNOWN
+from dqlite_py.vfs.sums import UNKNOWN_CHECKSUM
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenes import (
@@ -59,7 +59,7 @@ def damage(member: SimReplica, name: str = "etcd", page: int = 0) -> int:
 
 
 def healed(member: SimReplica) -> int:
-    return member.parts.counters.healed_databases
+    return member.parts.counters.repaired_databases
 
 
 async def filled(cluster: SimCluster) -> SimReplica:
@@ -79,12 +79,12 @@ def test_a_background_round_finds_it_and_another_member_has_the_page(
         leader = await filled(cluster)
         victim = leader if leads else others_than(cluster, leader)[0]
         damage(victim)
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: healed(victim), "the damaged file to be replaced")
         assert victim.stopped_by is None
         assert (leader_of(cluster) is victim) is False
         await put(leader_of(cluster), b"after", b"1")
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         assert victim.parts.counters.damaged_pages == 1
         kept = victim.disk.listdir(f"{victim.path}/damaged")
         assert [name.partition("-")[2] for name in kept] == ["etcd.sqlite"]
@@ -116,7 +116,7 @@ def test_rows_that_break_their_users_own_rules_are_no_damage(
         for statement in statements:
             await write(member, "app", statement)
         for _ in range(5):  # pages that no checkpoint has written have no checksums yet
-            await member.parts.page_checks.round()
+            await member.parts.scrubber.scrub_all()
         assert member.stopped_by is None
         assert healed(member) == 0
 
@@ -128,12 +128,12 @@ def test_broken_trees_are_damage_whatever_is_in_the_rows(tmp_path: Path) -> None
     with closing(apsw.Connection(str(path))) as session:
         session.execute("CREATE TABLE t (a CHECK (a > 0)); PRAGMA ignore_check_constraints=ON")
         session.execute("INSERT INTO t VALUES (-1)")
-        assert damage_of(session) == ""
+        assert find_btree_damage(session) == ""
     content = bytearray(path.read_bytes())
     content[4096 + 3 : 4096 + 5] = b"\x7f\xff"  # how many rows the table's page has
     path.write_bytes(content)
     with closing(apsw.Connection(str(path))) as session:
-        assert "page 2" in damage_of(session)
+        assert "page 2" in find_btree_damage(session)
 
 
 def test_writes_go_on_meanwhile_and_none_is_missing(tmp_path: Any) -> None:
@@ -141,7 +141,7 @@ def test_writes_go_on_meanwhile_and_none_is_missing(tmp_path: Any) -> None:
         leader = await filled(cluster)
         victim = others_than(cluster, leader)[0]
         damage(victim)
-        found = asyncio.create_task(victim.parts.page_checks.round())
+        found = asyncio.create_task(victim.parts.scrubber.scrub_all())
         count = 0
         while not healed(victim):
             await put(leader, b"during-%d" % count, b"x" * 3000)
@@ -203,7 +203,7 @@ def test_a_page_is_not_taken_for_sound_because_its_checksum_was_damaged_before(
         damage(victim)
         await victim.start()
         await cluster.settle()
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: healed(victim), "the damaged file to be replaced")
         await assert_identical(cluster)
 
@@ -222,7 +222,7 @@ def test_a_power_cut_at_any_moment_of_the_exchange(tmp_path: Any, limits: Replic
             await put_many(leader_of(cluster), f"{operations}-", 4, 900)
             await cluster.settle()
             await victim.replica.checkpoint()
-            exchange = victim.parts.databases.exchange
+            exchange = victim.parts.databases.replace_damaged_file
 
             async def cut(*fields: Any, left: int = operations, exchange: Any = exchange) -> Any:
                 victim.disk.cut_power_at = victim.disk.changes + left
@@ -230,10 +230,10 @@ def test_a_power_cut_at_any_moment_of_the_exchange(tmp_path: Any, limits: Replic
                 victim.disk.cut_power_at = None
                 return fresh
 
-            victim.parts.databases.exchange = cut  # type: ignore[method-assign]
+            victim.parts.databases.replace_damaged_file = cut  # type: ignore[method-assign]
             before = healed(victim)
             damage(victim, page=5)
-            await victim.parts.page_checks.round()
+            await victim.parts.scrubber.scrub_all()
             await cluster.wait_for(
                 lambda before=before: victim.stopped_by is not None or healed(victim) > before,
                 "the end of the exchange",
@@ -243,9 +243,9 @@ def test_a_power_cut_at_any_moment_of_the_exchange(tmp_path: Any, limits: Replic
             await victim.crash()
             await victim.start()
             await cluster.settle()
-            await victim.parts.page_checks.round()
+            await victim.parts.scrubber.scrub_all()
             await cluster.wait_for(
-                lambda: not any(one.damage.pages for one in victim.parts.databases.hosted),
+                lambda: not any(one.damage.page_numbers for one in victim.parts.databases.hosted),
                 "a whole file",
             )
             await assert_identical(cluster)
@@ -292,15 +292,15 @@ def test_who_leads_again_while_the_other_file_comes_lets_another_lead(tmp_path: 
     async def scene(cluster: SimCluster) -> None:
         victim, other = others_than(cluster, await filled(cluster))
         arrives = asyncio.Event()
-        fetch = victim.parts.healer._fetch
+        fetch = victim.parts.repairer._fetch
 
         async def late(*fields: Any) -> Any:
             await arrives.wait()
             return await fetch(*fields)
 
-        victim.parts.healer._fetch = late  # type: ignore[method-assign]
+        victim.parts.repairer._fetch = late  # type: ignore[method-assign]
         damage(victim)
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         for _ in range(2):
             await leader_of(cluster).replica.transfer_leadership(victim.number)
             await put(other, b"after", b"1")
@@ -323,16 +323,16 @@ def test_a_member_that_had_no_whole_file_may_have_one_since(tmp_path: Any) -> No
         answers = dict(
             zip((one.number for one in others), ([worn, busy], [busy, worn]), strict=True)
         )
-        fetch = victim.parts.healer._fetch
+        fetch = victim.parts.repairer._fetch
 
         async def asked(member_id: int, *fields: Any) -> Any:
             if answers[member_id]:
                 raise answers[member_id].pop(0)
             return await fetch(member_id, *fields)
 
-        victim.parts.healer._fetch = asked  # type: ignore[method-assign]
+        victim.parts.repairer._fetch = asked  # type: ignore[method-assign]
         damage(victim)
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: healed(victim) or victim.stopped_by, "another file")
         assert victim.stopped_by is None
         await assert_identical(cluster)
@@ -441,7 +441,7 @@ def test_alone_a_server_says_what_to_do(tmp_path: Any) -> None:
         (member,) = cluster.members
         await filled(cluster)
         damage(member)
-        await member.parts.page_checks.round()
+        await member.parts.scrubber.scrub_all()
         await asyncio.wait_for(member.stopped.wait(), 5)
         assert isinstance(member.stopped_by, NoSoundCopy)
         assert "snapshot" in str(member.stopped_by)
@@ -472,7 +472,7 @@ def test_if_all_files_are_damaged_who_knows_of_that_says_what_to_do(tmp_path: An
         leader = await filled(cluster)
         for number, member in enumerate(cluster.members):
             damage(member, page=5 + number)
-        await leader.parts.page_checks.round()
+        await leader.parts.scrubber.scrub_all()
         ended = await cluster.wait_for(
             lambda: [one.stopped_by for one in cluster.members if one.stopped_by], "an end"
         )
@@ -503,7 +503,7 @@ def test_a_member_without_room_for_a_copy_lets_nobody_make_one(tmp_path: Any) ->
     async def scene(cluster: SimCluster) -> None:
         victim = others_than(cluster, await filled(cluster))[0]
         damage(victim)
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: healed(victim), "another file")
         folder = f"{victim.path}/damaged"
         assert len(victim.disk.listdir(folder)) == 1
@@ -512,7 +512,7 @@ def test_a_member_without_room_for_a_copy_lets_nobody_make_one(tmp_path: Any) ->
         for one in copies:
             one.disk.rmtree(f"{one.path}/export")
         damage(victim)
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: not victim.disk.listdir(folder), "room to be made")
         await asyncio.sleep(30)
         assert not any(one.disk.exists(f"{one.path}/export") for one in cluster.members)
@@ -541,7 +541,7 @@ def test_what_is_written_until_another_file_comes_is_not_in_memory(tmp_path: Any
             await cluster.wait_for(
                 lambda index=index: victim.replica.applied_index >= index, "it to follow"
             )
-        assert victim.parts.databases.wal_bytes < QUIET.checkpoint_hard_bytes / 2
+        assert victim.parts.databases.wal_bytes < QUIET.wal_hard_limit_bytes / 2
         victim.disk.free = free_bytes
         await cluster.wait_for(lambda: healed(victim), "another file")
         await assert_identical(cluster)
@@ -552,7 +552,7 @@ def test_what_is_written_until_another_file_comes_is_not_in_memory(tmp_path: Any
 def test_what_is_learned_of_a_large_file_is_stored_on_the_way(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted, "UNSAVED_SUMS_MAX", 8)
+    monkeypatch.setattr(hosted, "MAX_UNSAVED_CHECKSUMS", 8)
 
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, await filled(cluster))[0]
@@ -564,11 +564,11 @@ def test_what_is_learned_of_a_large_file_is_stored_on_the_way(
         etcd = member.parts.databases.hosted[0]
         for first in range(1, 40, 4):
             assert await etcd.check_pages(first, 4) == 4
-            assert len(etcd.db.sums.unsaved) <= 8
+            assert len(etcd.db.checksums.unsaved_pages) <= 8
         await member.crash()
         await member.start()
-        known = list(member.parts.databases.hosted[0].db.sums.sums)
-        assert UNKNOWN not in known[:32]
+        known = list(member.parts.databases.hosted[0].db.checksums.checksums)
+        assert UNKNOWN_CHECKSUM not in known[:32]
         assert len(known) >= 32
         await cluster.settle()
 
@@ -582,7 +582,7 @@ def test_two_at_once_have_the_file_of_the_third(tmp_path: Any) -> None:
         for number, member in enumerate(victims):
             damage(member, page=5 + number)
         for member in victims:
-            await member.parts.page_checks.round()
+            await member.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: all(map(healed, victims)), "other files")
         await put(leader_of(cluster), b"after", b"1")
         await assert_identical(cluster)
@@ -601,7 +601,7 @@ def test_nothing_is_left_of_a_copy_for_a_database_that_is_dropped(tmp_path: Any)
         for member in others_than(cluster, victim):
             member.disk.free = 0  # so they give no copy
         damage(victim, "app")
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         folder = f"{victim.path}/healing"
         await cluster.wait_for(lambda: victim.disk.exists(folder), "the copy to begin")
         assert victim.disk.listdir(folder)
@@ -618,7 +618,7 @@ def test_a_leader_that_is_slow_for_a_while_still_has_a_whole_file(tmp_path: Any)
         assert victim.first_index > 1
         as_usual = slow_down(leader, "files", 20.0)  # a piece takes longer than anybody waits
         damage(victim)
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         await asyncio.sleep(120.0)
         assert victim.stopped_by is None
         assert not healed(victim)

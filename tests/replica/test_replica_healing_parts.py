@@ -28,7 +28,7 @@ def test_the_file_comes_between_the_parts(tmp_path: Path) -> None:
             await member.replica.checkpoint()
         writing, victim = await update_begun(cluster, leader)
         damage(victim, "app")
-        await victim.parts.page_checks.round()
+        await victim.parts.scrubber.scrub_all()
         await cluster.wait_for(lambda: healed(victim), "another file")
         await writing
         await cluster.settle()
@@ -61,7 +61,7 @@ def test_the_first_parts_came_with_a_snapshot(tmp_path: Path) -> None:
             if "/app-" in one and one.endswith(".sqlite") and "+parts" not in one
         ]
         behind.disk.flip(path, 5000)
-        await behind.parts.page_checks.round()
+        await behind.parts.scrubber.scrub_all()
         cluster.network.heal()
         await other.start()
         await leader.start()

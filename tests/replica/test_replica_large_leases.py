@@ -14,8 +14,8 @@ import pytest
 
 from dqlite_py.errors import LeaseNotFound, RequestTooLarge
 from dqlite_py.kv import leases
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.service import AuthCommands
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
 from tests.auth.test_auth_simulation import FOUNDING
@@ -25,13 +25,13 @@ from tests.replica.test_replica_rules_load import lease_service, put_of
 
 ATTACHED, TTL_S, LEASE = 300, 5, 7
 PART = 100  # keys
-LIMITS = replace(SMALL_LIMITS, entry_frames_bytes_max=300 << 10)
+LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=300 << 10)
 EVERYTHING = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
 
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases, "_FIRST_KEYS", PART)
+    monkeypatch.setattr(leases, "_MAX_BATCH_KEYS", PART)
 
 
 class BetweenParts:
@@ -44,10 +44,10 @@ class BetweenParts:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
-    async def write(self, command: Command) -> Any:
+    async def write(self, command: KvCommand) -> Any:
         result = await self._inner.write(command)
-        self.parts += command.kind is Kind.LEASE_EXPIRE_PART
-        if command.kind is Kind.LEASE_EXPIRE_PART and self.parts == 1:
+        self.parts += command.kind is KvCommandKind.LEASE_EXPIRE_PART
+        if command.kind is KvCommandKind.LEASE_EXPIRE_PART and self.parts == 1:
             await self._scene()
         return result
 
@@ -114,13 +114,15 @@ def test_it_expires_with_users_too(tmp_path: Path) -> None:
         service = lease_service(cluster, leader)
         async with running(service):
             await fill(leader, service)
-            users = AuthCommands(leader.replica, leader.machine)
+            users = AuthCommandWriter(leader.replica, leader.machine)
             for request in FOUNDING:
                 await users.change(request, None)
-            assert await leader.replica.read_gated(partial(leases.has_keys, lease=LEASE))
+            assert await leader.replica.read_committed(partial(leases.lease_has_keys, lease=LEASE))
             await asyncio.sleep(2 * TTL_S)
-            assert not await leader.replica.read_gated(leases.load)
-            assert not await leader.replica.read_gated(partial(leases.has_keys, lease=LEASE))
+            assert not await leader.replica.read_committed(leases.load_leases)
+            assert not await leader.replica.read_committed(
+                partial(leases.lease_has_keys, lease=LEASE)
+            )
 
     play(tmp_path, scene, limits=LIMITS)
 
@@ -195,7 +197,7 @@ def test_it_is_not_renewed_after_a_pause_in_one_leadership(tmp_path: Path) -> No
             term = leader.replica.term
             primary = leader.primary
             assert primary is not None
-            leader.leadership.speculation_failed(primary)
+            leader.leadership.roll_back_speculation(primary)
             renewal = rpc_pb2.LeaseKeepAliveRequest(ID=LEASE)
             answers.append((await service.keep_alive(renewal)).TTL)
             assert leader.replica.term == term

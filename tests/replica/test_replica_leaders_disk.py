@@ -63,13 +63,13 @@ def test_a_checkpoint_waits_until_the_log_on_the_same_disk_has_what_it_writes(
         leader = leader_of(cluster)
         as_before = slow_down(leader, "log", STANDS_STILL_S)
         await put_many(leader, "k", 5)
-        applied, base = leader.replica.applied_index, leader.hosted[0].base
+        applied, base = leader.replica.applied_index, leader.hosted[0].base_index
         writing = asyncio.create_task(leader.replica.checkpoint())
         await asyncio.sleep(STANDS_STILL_S / 2)
-        assert leader.hosted[0].base == base < applied
+        assert leader.hosted[0].base_index == base < applied
         as_before()
         await writing
-        assert leader.hosted[0].base >= applied
+        assert leader.hosted[0].base_index >= applied
         await leader.crash()
         await leader.start()
         await assert_identical(cluster)
@@ -85,10 +85,10 @@ def test_a_disk_that_stands_still_for_long_costs_the_leadership_and_no_memory(
         client, value = others_than(cluster, leader)[0], bytes(100_000)
         as_before = slow_down(leader, "log", STANDS_STILL_S)
         async with asyncio.timeout(STANDS_STILL_S / 3):
-            for number in range(2 * limits.checkpoint_hard_bytes // len(value)):
+            for number in range(2 * limits.wal_hard_limit_bytes // len(value)):
                 await put(client, b"k%d" % number, value)
         assert leader.log.last_index() < leader.replica.applied_index
-        assert leader.parts.databases.wal_bytes < limits.checkpoint_hard_bytes + 2 * len(value)
+        assert leader.parts.databases.wal_bytes < limits.wal_hard_limit_bytes + 2 * len(value)
         assert leader_of(cluster) is not leader
         as_before()
         await assert_identical(cluster)
@@ -120,10 +120,10 @@ def test_who_waits_for_a_log_that_will_not_grow_is_told(tmp_path: Path) -> None:
         slow_down(leader, "log", SOON_S)
         await put_many(leader, "k", 2)
         index = leader.replica.applied_index
-        waiting = asyncio.create_task(outcome_of(leader.driver.written(index)))
+        waiting = asyncio.create_task(outcome_of(leader.driver.wait_durable(index)))
         await asyncio.sleep(0)
         leader.driver.stop()
         assert isinstance(await waiting, ServerStopped)
-        assert isinstance(await outcome_of(leader.driver.written(index)), ServerStopped)
+        assert isinstance(await outcome_of(leader.driver.wait_durable(index)), ServerStopped)
 
     play(tmp_path, scene)

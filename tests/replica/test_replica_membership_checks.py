@@ -28,13 +28,13 @@ from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped
 from dqlite_py.replica.catalog import Catalog, decode, encode, pack_member, unpack_member
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.member_changes import (
-    ChangeContext,
-    apply_change,
-    as_newcomer,
-    check_add,
-    check_remove,
+    MemberChangeContext,
+    apply_member_change,
+    as_new_learner,
+    validate_add,
+    validate_remove,
 )
-from dqlite_py.replica.membership import Membership
+from dqlite_py.replica.membership import MembershipChanger
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 
@@ -47,7 +47,7 @@ def member(
 
 
 def catalog(*members: Member, removed: tuple[int, ...] = ()) -> Catalog:
-    return Catalog(cluster_id=1, members=members, removed=removed)
+    return Catalog(cluster_id=1, members=members, removed_member_ids=removed)
 
 
 def everyone(_: int) -> bool:
@@ -78,10 +78,10 @@ def test_a_member_is_added_as_etcd_would(
     there: Catalog, new: Member, error: type[DqliteError] | None
 ) -> None:
     if error is None:
-        check_add(there, new, learners_max=1)
+        validate_add(there, new, max_learners=1)
         return
     with pytest.raises(error):
-        check_add(there, new, learners_max=1)
+        validate_add(there, new, max_learners=1)
 
 
 @pytest.mark.parametrize(
@@ -102,10 +102,10 @@ def test_a_member_is_removed_as_etcd_would(
     there: Catalog, gone: int, reachable: Callable[[int], bool], error: type[DqliteError] | None
 ) -> None:
     if error is None:
-        check_remove(there, gone, reachable)
+        validate_remove(there, gone, reachable)
         return
     with pytest.raises(error):
-        check_remove(there, gone, reachable)
+        validate_remove(there, gone, reachable)
 
 
 @pytest.mark.parametrize(
@@ -119,14 +119,14 @@ def test_a_member_is_removed_as_etcd_would(
 def test_everybody_begins_as_a_learner_and_only_who_was_added_as_one_stays_one(
     asked_for: Member, stays: bool, let_in: bool
 ) -> None:
-    newcomer = as_newcomer(asked_for)
+    newcomer = as_new_learner(asked_for)
     assert newcomer.is_learner
-    assert (newcomer.stays_learner, newcomer.let_in) == (stays, let_in)
+    assert (newcomer.stays_learner, newcomer.is_self_joined) == (stays, let_in)
 
 
 def test_what_is_known_of_a_learner_is_kept_where_earlier_versions_read_a_learner() -> None:
     stays, plain, voter = member(4, stays=True), member(5, learner=True), member(6)
-    there = catalog(stays, plain, replace(plain, id=7, let_in=True), voter)
+    there = catalog(stays, plain, replace(plain, id=7, is_self_joined=True), voter)
     assert decode(encode(there)) == there
     assert [unpack_member(pack_member(each)) for each in there.members] == list(there.members)
     as_earlier_versions_read_it = [bool(pack_member(each)[4]) for each in there.members]
@@ -136,21 +136,21 @@ def test_what_is_known_of_a_learner_is_kept_where_earlier_versions_read_a_learne
 
 def test_an_update_by_a_leader_of_an_earlier_version_does_not_make_a_learner_vote() -> None:
     there = catalog(*STARTED, member(4, stays=True))
-    told = ChangeContext(b"", member(4, name="new", learner=True), "")
-    after = apply_change(there, ConfChange(ConfChangeKind.UPDATE_NODE, 4), told)
+    told = MemberChangeContext(b"", member(4, name="new", learner=True), "")
+    after = apply_member_change(there, ConfChange(ConfChangeKind.UPDATE_NODE, 4), told)
     assert after.member(4) == member(4, name="new", stays=True)
 
 
 def test_an_update_that_comes_after_the_removal_brings_nobody_back() -> None:
     there = catalog(*STARTED[:2], removed=(3,))
-    context = ChangeContext(b"", member(3), "")
-    assert apply_change(there, ConfChange(ConfChangeKind.UPDATE_NODE, 3), context) == there
+    context = MemberChangeContext(b"", member(3), "")
+    assert apply_member_change(there, ConfChange(ConfChangeKind.UPDATE_NODE, 3), context) == there
 
 
 def test_removing_a_member_again_names_it_once() -> None:
     once = catalog(*STARTED).without_member(3)
     assert once.without_member(3) == once
-    assert once.removed == (3,)
+    assert once.removed_member_ids == (3,)
 
 
 @dataclass
@@ -170,7 +170,7 @@ class Core:
         self.proposed.append(change)
 
 
-def membership(core: Core, there: Catalog, reachable: Callable[[int], bool]) -> Membership:
+def membership(core: Core, there: Catalog, reachable: Callable[[int], bool]) -> MembershipChanger:
     around: Any = SimpleNamespace(
         serving=True,
         kick=lambda: None,
@@ -179,7 +179,7 @@ def membership(core: Core, there: Catalog, reachable: Callable[[int], bool]) -> 
     )
     raw: Any = core
     env = partial_env(history=around, clock=around, random=Random(1))
-    return Membership(env, raw, around, around, around)
+    return MembershipChanger(env, raw, around, around, around)
 
 
 LEARNER = member(4, learner=True)
@@ -231,7 +231,7 @@ WITH_LEARNER = catalog(*STARTED, LEARNER)
     ],
 )  # fmt: skip
 def test_a_change_is_refused_before_it_is_proposed_or_its_outcome_is_unknown(
-    act: Callable[[Membership], Any],
+    act: Callable[[MembershipChanger], Any],
     core: Core,
     there: Catalog,
     reachable: Callable[[int], bool],

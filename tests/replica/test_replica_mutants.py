@@ -18,9 +18,9 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Message, MessageKind
 from dqlite_py.raft.election import TRANSFER_CONTEXT
-from dqlite_py.replica.applier import Applier
-from dqlite_py.replica.databases import check_base
-from dqlite_py.replica.hosted import Speculation
+from dqlite_py.replica.applier import EntryApplier
+from dqlite_py.replica.databases import require_base_committed
+from dqlite_py.replica.hosted import SpeculativeBatch
 from dqlite_py.replica.read_index import ReadBarrier
 from dqlite_py.sqlite.database import CheckpointResult
 from tests.kit.disk import SimulatedDisk
@@ -53,19 +53,19 @@ async def leave_behind(cluster: SimCluster) -> SimReplica:
 
 def test_a_commit_index_one_below_the_base_is_refused() -> None:
     datadir = DataDir.open(SimulatedDisk(random.Random(1)), "/d")
-    check_base(datadir, "etcd", 8, 8)
+    require_base_committed(datadir, "etcd", 8, 8)
     with pytest.raises(CorruptFile, match=r"commit index 7 .*base 8 .*etcd"):
-        check_base(datadir, "etcd", 8, 7)
+        require_base_committed(datadir, "etcd", 8, 7)
 
 
 def test_only_the_entry_of_this_very_term_and_index_needs_no_injection(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         hosted = leader_of(cluster).hosted[0]
-        own = Speculation(3, 100, hosted.db.position(), b"", hosted.batch_number)
+        own = SpeculativeBatch(3, 100, hosted.db.position(), b"", hosted.batch_number)
         hosted.speculation.append(own)
         try:
-            assert hosted.take_speculated(4, 100) is None
-            assert hosted.take_speculated(3, 101) is None
+            assert hosted.commit_speculative_batch(4, 100) is None
+            assert hosted.commit_speculative_batch(3, 101) is None
             assert list(hosted.speculation) == [own]
         finally:
             hosted.speculation.clear()
@@ -89,11 +89,11 @@ def test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log(tmp_path: 
             return CheckpointResult(False, found.frames)
 
         hosted.db.checkpoint = pinned  # type: ignore[method-assign]
-        kept = hosted.base, leader.first_index, leader.trims
+        kept = hosted.base_index, leader.first_index, leader.trims
         await put_many(leader, "after", 60)
         await cluster.wait_for(lambda: len(started) > 1, "several attempts")
         assert kept == (
-            hosted.base,
+            hosted.base_index,
             leader.first_index,
             leader.trims,
         )
@@ -159,7 +159,7 @@ def test_a_read_round_alone_does_not_answer_what_rests_on_an_uncommitted_batch(
         change = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"k"))
         request = rpc_pb2.TxnRequest(compare=[unequal], success=[change])
         below = hosted.batch_number
-        crowd = cluster.limits.overlap_commands_min  # fewer would wait for the batch below
+        crowd = cluster.limits.min_pipelined_batch_commands  # fewer would wait for the batch below
         comparing = [asyncio.ensure_future(leader.kv.txn(request)) for _ in range(crowd)]
         await cluster.wait_for(lambda: hosted.batch_number > below, "they run on top of it")
         assert not writing.done()
@@ -196,7 +196,7 @@ def test_a_read_waits_for_a_round_begun_after_it_came_and_until_that_is_applied(
             SimClock(asyncio.get_running_loop()),
             prefix=b"p",
             timeout_s=5.0,
-            most_waiting=100,
+            max_waiting=100,
             begin=begun.append,
             when_applied=lambda index, callback: applied.append((index, callback)),
         )
@@ -205,14 +205,14 @@ def test_a_read_waits_for_a_round_begun_after_it_came_and_until_that_is_applied(
         await asyncio.sleep(0)
         assert len(begun) == 1
         barrier.join(lambda _: answered.append("late"))
-        barrier.confirmed(begun[0], 7)
+        barrier.on_read_confirmed(begun[0], 7)
         assert answered == []
         (index, callback) = applied.pop()
         assert index == 7
         callback()
         assert answered == ["early"]
         assert len(begun) == 2
-        barrier.confirmed(begun[1], 8)
+        barrier.on_read_confirmed(begun[1], 8)
         applied.pop()[1]()
         assert answered == ["early", "late"]
 
@@ -243,11 +243,11 @@ def test_a_vote_in_a_term_that_was_known_already_survives_a_power_cut(tmp_path: 
             MessageKind.VOTE, to=voter.number, term=raw.term + 1, context=TRANSFER_CONTEXT
         )
         driver.step(replace(asked, from_=leader.number))  # its log is too short
-        driver.take_outputs()
+        driver.process_outputs()
         await asyncio.sleep(0.05)
         assert (raw.term, raw.vote) == (asked.term, 0)
         driver.step(replace(asked, from_=candidate.number, log_term=asked.term, index=1000))
-        driver.take_outputs()
+        driver.process_outputs()
         assert raw.vote == candidate.number
         await asyncio.sleep(0.05)
         await voter.crash()
@@ -289,7 +289,7 @@ def test_a_snapshot_that_can_not_be_installed_is_never_acknowledged(tmp_path: Pa
         await behind.start()
         await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot arrived")
         await asyncio.sleep(0.5)
-        sent = leader.snapshots.floor
+        sent = leader.snapshots.retention_index
         assert sent is not None
         assert leader.match_of(behind.number) < sent
         assert isinstance(behind.stopped_by, DiskFailed)
@@ -302,14 +302,14 @@ def test_a_snapshot_that_can_not_be_installed_is_never_acknowledged(tmp_path: Pa
 def test_a_cluster_is_founded_with_one_database_whatever_its_creation_sets_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    progressed = Applier.progressed
+    progressed = EntryApplier.after_apply
 
-    async def after_a_tick(applier: Applier) -> None:
+    async def after_a_tick(applier: EntryApplier) -> None:
         if applier._databases.primary is None:
             applier._driver.tick()  # whoever looks at the core's outputs next checks the leadership
         await progressed(applier)
 
-    monkeypatch.setattr(Applier, "progressed", after_a_tick)
+    monkeypatch.setattr(EntryApplier, "after_apply", after_a_tick)
 
     async def scene(cluster: SimCluster) -> None:
         await put(leader_of(cluster), b"k")

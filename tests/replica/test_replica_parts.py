@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import NotLeader, RequestTooLarge
-from dqlite_py.peers.contract import Versions
+from dqlite_py.peers.contract import VersionRange
 from dqlite_py.raft import Message
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.databases import write_file
-from dqlite_py.replica.entries import PartEntry, decode
-from dqlite_py.replica.snapshot_receiver import Incoming
+from dqlite_py.replica.databases import write_file_durably
+from dqlite_py.replica.entries import TransactionPartEntry, decode
+from dqlite_py.replica.snapshot_receiver import IncomingSnapshot
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     LateWorker,
@@ -38,11 +38,11 @@ from tests.replica.test_replica_databases import hosted_by, made, rows, write
 KIB = 1 << 10
 LIMITS = replace(
     SMALL_LIMITS,
-    undivided_frames_bytes_max=8 * KIB,
-    part_frames_bytes_max=4 * KIB,
-    parts_in_flight=4,
-    message_bytes_max=1,  # each part travels alone
-    appends_in_flight=2,  # and brings news of those before
+    multi_part_threshold_bytes=8 * KIB,
+    max_part_frames_bytes=4 * KIB,
+    max_parts_in_flight=4,
+    max_message_bytes=1,  # each part travels alone
+    max_appends_in_flight=2,  # and brings news of those before
     apply_delay_s=0.0,
 )
 ROWS = 40
@@ -69,28 +69,28 @@ async def kinds(member: SimReplica) -> Any:
     return await rows(member, "app", KINDS)
 
 
-def parts_in(member: SimReplica) -> list[PartEntry]:
+def parts_in(member: SimReplica) -> list[TransactionPartEntry]:
     """Return the parts of transactions in the member's log."""
     found = member.log.entries(member.first_index, member.last_index + 1, 1 << 30)
     contents = [decode(entry.data) for entry in found if entry.kind == 0]
-    return [content for content in contents if isinstance(content, PartEntry)]
+    return [content for content in contents if isinstance(content, TransactionPartEntry)]
 
 
 def begun(member: SimReplica) -> int:
     """Return how many parts the member has seen of a transaction whose end it has not."""
     hosted = member.database("app")
-    return len(hosted.unfinished or ()) if hosted is not None else 0
+    return len(hosted.partial_indexes or ()) if hosted is not None else 0
 
 
 def deafen_after_snapshot(cluster: SimCluster, member: SimReplica) -> None:
     """Let the member hear of nothing that comes behind the next snapshot."""
-    taking = member.parts.sink.take
+    taking = member.parts.snapshot_receiver.take_for_install
 
-    def take(message: Message) -> Incoming:
+    def take(message: Message) -> IncomingSnapshot:
         deafen(cluster, member)
         return taking(message)
 
-    member.parts.sink.take = take  # type: ignore[method-assign]
+    member.parts.snapshot_receiver.take_for_install = take  # type: ignore[method-assign]
 
 
 def parts_files(member: SimReplica) -> list[str]:
@@ -145,7 +145,7 @@ def test_a_file_that_lacks_it_needs_the_log_from_its_first_part(tmp_path: Path) 
                 await stack.enter_async_context(member.parts.checkpointer.lock)
             await write(leader, "app", UPDATE)
             await cluster.settle()
-            found = {hosted_by(member, "app").needs_log_from for member in cluster.members}
+            found = {hosted_by(member, "app").first_needed_log_index for member in cluster.members}
             assert found == {before + 1}
 
     play(tmp_path, scene)
@@ -156,7 +156,7 @@ def test_nobody_waits_for_the_checkpoint_of_a_large_transaction(tmp_path: Path) 
         leader = await filled(cluster)
         await write(leader, "app", UPDATE)
         app, stands_still_s = hosted_by(leader, "app"), 30.0
-        app.checkpointer = LateWorker(app.checkpointer, stands_still_s)
+        app.checkpoint_worker = LateWorker(app.checkpoint_worker, stands_still_s)
         checkpointing = asyncio.ensure_future(leader.replica.checkpoint())
         async with asyncio.timeout(stands_still_s / 10):
             for number in range(5):
@@ -167,21 +167,21 @@ def test_nobody_waits_for_the_checkpoint_of_a_large_transaction(tmp_path: Path) 
         await checkpointing
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(LIMITS, checkpoint_soft_bytes=32 * KIB))
+    play(tmp_path, scene, limits=replace(LIMITS, wal_soft_limit_bytes=32 * KIB))
 
 
 def test_one_after_the_other_leave_room_for_the_next(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each is there before the file has the last one, and has more pages than move in a moment."""
-    monkeypatch.setattr("dqlite_py.vfs.frames._MOVED_FRAMES_MAX", 50)
+    monkeypatch.setattr("dqlite_py.vfs.frames._MAX_MOVED_FRAMES", 50)
 
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         app = hosted_by(leader, "app").db
         for _ in range(10):
             await write(leader, "app", UPDATE)
-            assert len(app._wal.images) <= 3 * 2 * ROWS  # each has two pages a row
+            assert len(app._wal.page_images) <= 3 * 2 * ROWS  # each has two pages a row
         await assert_identical(cluster)
 
     play(tmp_path, scene)
@@ -252,7 +252,7 @@ def test_a_member_that_starts_between_the_parts_finds_them_in_its_log(tmp_path: 
         await writing
         await follower.start()
         isolate(cluster, follower)
-        await follower.replica.ready()  # what it knows to be committed is in place
+        await follower.replica.wait_ready()  # what it knows to be committed is in place
         assert await kinds(follower) == ["old"]
         cluster.network.heal()
         await settle_follower(cluster, follower)
@@ -268,7 +268,7 @@ def test_a_checkpoint_between_the_parts_keeps_them_in_the_log(tmp_path: Path) ->
         writing, follower = await update_begun(cluster, leader)
         isolate(cluster, follower)
         await follower.replica.checkpoint()
-        unfinished = hosted_by(follower, "app").unfinished
+        unfinished = hosted_by(follower, "app").partial_indexes
         assert unfinished is not None
         assert follower.first_index <= unfinished[0]
         await follower.crash()
@@ -303,7 +303,9 @@ def test_it_is_taken_back_for_a_snapshot_that_its_parts_wait_for(tmp_path: Path)
         assert isinstance(await writing, NotLeader)
         assert await kinds(leader) == ["old"]
         leadership = leader.parts.leadership
-        await cluster.wait_for(lambda: not leadership.resting, "the leader to execute again")
+        await cluster.wait_for(
+            lambda: not leadership.stopped_pipelines, "the leader to execute again"
+        )
         await write(leader, "app", UPDATE)
         await assert_identical(cluster)
 
@@ -354,7 +356,7 @@ def test_a_snapshot_between_the_parts_brings_those_before_it(tmp_path: Path, who
         assert not parts_files(behind)
         for path, content in received.items():  # a power cut may undo one of the removals
             await behind.crash()
-            write_file(behind.disk, path, content)
+            write_file_durably(behind.disk, path, content)
             await behind.start()
             await cluster.settle()
             assert not parts_files(behind)
@@ -374,7 +376,7 @@ def test_a_log_may_begin_within_a_transaction_that_the_file_holds(tmp_path: Path
         assert first.number > 0
         await member.crash()
         await member.start()
-        await member.replica.ready()
+        await member.replica.wait_ready()
         assert await kinds(member) == ["new"]
         await assert_identical(cluster)
 
@@ -405,7 +407,7 @@ def test_what_comes_between_waits_for_a_few_parts_only(tmp_path: Path) -> None:
         while not writing.done():
             ahead.append(leader.last_index - leader.replica.applied_index)
             await asyncio.sleep(0.00002)
-        assert max(ahead) == LIMITS.parts_in_flight < parts_in(leader)[-1].total
+        assert max(ahead) == LIMITS.max_parts_in_flight < parts_in(leader)[-1].total
         await writing
 
     play(tmp_path, scene)
@@ -447,7 +449,7 @@ def test_more_than_every_member_has_memory_for_is_refused(tmp_path: Path) -> Non
         await assert_identical(cluster)
 
     limits = replace(
-        LIMITS, entry_frames_bytes_max=64 * KIB, transaction_frames_bytes_max=200 * KIB
+        LIMITS, max_entry_frames_bytes=64 * KIB, max_transaction_frames_bytes=200 * KIB
     )
     play(tmp_path, scene, limits=limits)
 
@@ -457,7 +459,7 @@ class ReleasedReplica(SimReplica):
 
     def settings(self) -> ReplicaSettings:
         older = self.number == 2 and self.lives == 1
-        versions = Versions(2, 2) if older else Versions(2, 4)
+        versions = VersionRange(2, 2) if older else VersionRange(2, 4)
         return replace(super().settings(), peer_versions=versions)
 
 
@@ -477,12 +479,13 @@ def test_nothing_is_written_in_parts_before_all_members_can_read_it(tmp_path: Pa
         await cluster.members[1].crash()
         await cluster.members[1].start()
         await cluster.wait_for(
-            lambda: all(m.replica.peer_protocol() == 4 for m in cluster.members), "the upgrade"
+            lambda: all(m.replica.common_protocol_version() == 4 for m in cluster.members),
+            "the upgrade",
         )
         await asyncio.sleep(1)
         await write(leader_of(cluster), "app", FILL)
         assert parts_in(leader_of(cluster))
         await assert_identical(cluster)
 
-    limits = replace(LIMITS, entry_frames_bytes_max=32 * KIB, undivided_frames_bytes_max=32 * KIB)
+    limits = replace(LIMITS, max_entry_frames_bytes=32 * KIB, multi_part_threshold_bytes=32 * KIB)
     play(tmp_path, scene, limits=limits, kind=MixedCluster)

@@ -25,10 +25,10 @@ def test_a_replica_tells_its_state_and_refuses_impossible_transfers(tmp_path: Pa
         assert (status.member_id, status.leader_id) == (replica.member_id, replica.member_id)
         assert status.applied_index == status.commit_index == status.last_index
         assert status.db_size_bytes >= status.db_size_in_use_bytes > 0
-        assert (replica.leader_id, replica.figures.pending_writes) == (replica.member_id, 0)
-        assert replica.figures.leader_changes_seen >= 1
+        assert (replica.leader_id, replica.stats.pending_writes) == (replica.member_id, 0)
+        assert replica.stats.leader_changes_seen >= 1
         follower = next(m for m in cluster.members if m is not leader).replica
-        assert (follower.figures.pending_writes, follower.status().leader_id) == (
+        assert (follower.stats.pending_writes, follower.status().leader_id) == (
             0,
             replica.member_id,
         )
@@ -37,10 +37,10 @@ def test_a_replica_tells_its_state_and_refuses_impossible_transfers(tmp_path: Pa
         with pytest.raises(BadLeaderTransferee):
             await replica.transfer_leadership(12345)
         with pytest.raises(PeerFailed, match="unknown call"):
-            replica._parts.router.serve("no.such.call", b"")
+            replica._components.router.serve("no.such.call", b"")
         await cluster.stop()
         with pytest.raises(NoLeader):
-            replica.read_now(lambda _: None)
+            replica.read_inline(lambda _: None)
 
     (tmp_path / "run").mkdir()
     run_virtual(main, limit_s=300)

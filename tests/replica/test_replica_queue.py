@@ -18,15 +18,15 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
-from dqlite_py.replica.hosted import Damage
+from dqlite_py.replica.hosted import FileDamage
 from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.pipeline import Pipeline
+from dqlite_py.replica.pipeline import WritePipeline
 from dqlite_py.replica.space_ledger import SpaceLedger
 from dqlite_py.sqlite.database import BatchOutcome
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 
-LIMITS = replace(ReplicaLimits(), queue_commands_max=2, queue_bytes_max=100, batch_bytes_max=10)
+LIMITS = replace(ReplicaLimits(), max_queue_commands=2, max_queue_bytes=100, max_batch_bytes=10)
 
 
 class Writer:
@@ -47,7 +47,7 @@ class Writer:
             raise self.error
         return job()
 
-    run_short = run
+    run_inline_if_idle = run
 
 
 class World:
@@ -61,7 +61,7 @@ class World:
         self.database = SimpleNamespace(execute_batch=self.execute, wal_bytes=0, saved_bytes=0)
         hosted: Any = SimpleNamespace(
             speculation=deque(), rolling_back=False, newest_frames=0, batch_number=0,
-            db=self.database, unfinished=None, damage=Damage(), last_note=b"",
+            db=self.database, unfinished=None, damage=FileDamage(), last_note=b"",
             writer=self.writer, record=SimpleNamespace(creation_index=1), finished=lambda _: None,
         )  # fmt: skip
         machine = SimpleNamespace(mark=None, restore=None, open=lambda _, newest: None,
@@ -73,14 +73,14 @@ class World:
             now_s=lambda: self.now_s, take_outputs=lambda: None, join=lambda done: done(None),
             is_set=self.has_room, fail=self.failures.append,
         )  # fmt: skip
-        self.pipeline = Pipeline(
+        self.pipeline = WritePipeline(
             partial_env(limits=LIMITS, clock=around, tasks=around, applied=around),
             hosted,
             around,
             around,
             around,
             refused=lambda _: None,
-            transaction_bytes=lambda: LIMITS.entry_frames_bytes_max,
+            transaction_bytes=lambda: LIMITS.max_entry_frames_bytes,
             deltas=lambda: False,
             ledger=SpaceLedger(lambda _: None, around.now_s),
         )
@@ -99,7 +99,7 @@ class World:
         self.pipeline.start(1, opened.set)
         await opened.wait()
         self.writer.sizes.clear()
-        self.pipeline.close_gate()
+        self.pipeline.pause_batches()
 
 
 def run(course: Callable[[World], Any]) -> None:
@@ -118,7 +118,7 @@ def test_full_queue_refuses_by_count_and_by_bytes() -> None:
         answers = [world.pipeline.submit("a", 1), world.pipeline.submit("b", 1)]
         with pytest.raises(TooManyRequests):
             world.pipeline.submit("c", 1)
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         assert [await answer for answer in answers] == ["a", "b"]
 
     run(course)
@@ -130,11 +130,11 @@ def test_command_that_waited_too_long_ends_without_having_run() -> None:
         world.now_s = LIMITS.request_timeout_s / 2
         young = world.pipeline.submit("young", 40)
         world.now_s = LIMITS.request_timeout_s + 1
-        world.pipeline.expire()
+        world.pipeline.expire_requests()
         with pytest.raises(RequestTimeout):
             await old
         other = world.pipeline.submit("other", 60)  # its bytes were given back
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         assert [await young, await other] == ["young", "other"]
 
     run(course)
@@ -143,7 +143,7 @@ def test_command_that_waited_too_long_ends_without_having_run() -> None:
 def test_batch_ends_before_the_command_that_would_make_it_too_large() -> None:
     async def course(world: World) -> None:
         answers = [world.pipeline.submit("a", 6), world.pipeline.submit("b", 6)]
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         assert [await answer for answer in answers] == ["a", "b"]
         assert world.writer.sizes == [1, 1]
 
@@ -152,9 +152,9 @@ def test_batch_ends_before_the_command_that_would_make_it_too_large() -> None:
 
 def test_commands_of_one_turn_of_the_loop_share_a_batch_unless_they_came_alone_before() -> None:
     async def course(world: World) -> None:
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         for came in (1, 2):
-            world.pipeline._gathering.committed(answered=came, queued=0)
+            world.pipeline._batch_delay.record_commit(resolved=came, queued=0)
             answers = [world.pipeline.submit("a", 1), world.pipeline.submit("b", 1)]
             assert [await answer for answer in answers] == ["a", "b"]
         assert world.writer.sizes == [1, 1, 2]
@@ -169,7 +169,7 @@ def test_steps_share_no_batch_and_take_turns_with_all_others() -> None:
         answers += [submit(name, 1) for name in ("a", "b")]
         for answer in answers:
             answer.add_done_callback(lambda done: order.append(done.result()))
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         async with asyncio.timeout(1):
             while len(order) < len(answers):
                 await asyncio.sleep(0.01)
@@ -183,7 +183,7 @@ def test_a_step_that_nobody_wants_any_more_holds_up_no_command() -> None:
     async def course(world: World) -> None:
         step, answer = world.pipeline.submit("step", 1, is_step=True), world.pipeline.submit("a", 1)
         step.cancel()
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         assert await answer == "a"
         assert world.writer.sizes == [1]
 
@@ -192,14 +192,14 @@ def test_a_step_that_nobody_wants_any_more_holds_up_no_command() -> None:
 
 def test_steps_wait_for_a_checkpoint_that_has_much_to_write_and_others_do_not() -> None:
     async def course(world: World) -> None:
-        world.pipeline.open_gate()
-        world.database.wal_bytes = LIMITS.steps_wal_bytes_max
+        world.pipeline.resume_batches()
+        world.database.wal_bytes = LIMITS.max_maintenance_wal_bytes
         step = world.pipeline.submit("step", 1, is_step=True)
         assert await world.pipeline.submit("a", 1) == "a"
         await asyncio.sleep(1)
         assert not step.done()
         world.database.saved_bytes = 1  # all that is left may be kept by readers
-        world.pipeline.pump()
+        world.pipeline.run_next_batch()
         async with asyncio.timeout(1):
             assert await step == "step"
 
@@ -210,13 +210,13 @@ def test_a_step_does_not_wait_for_commands_whose_callers_have_gone() -> None:
     async def course(world: World) -> None:
         submit = world.pipeline.submit
         first = submit("first step", 1, is_step=True)
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         assert await first == "first step"
-        world.pipeline.close_gate()
+        world.pipeline.pause_batches()
         gone, second = submit("gone", 1), submit("second step", 1, is_step=True)
         gone.cancel()
         await asyncio.sleep(0.1)  # until nothing else would begin a batch
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         async with asyncio.timeout(1):
             assert await second == "second step"
 
@@ -227,7 +227,7 @@ def test_command_whose_caller_has_gone_does_not_run() -> None:
     async def course(world: World) -> None:
         gone = world.pipeline.submit("gone", 1)
         gone.cancel()
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         await asyncio.sleep(1)
         assert world.writer.sizes == []
         assert await world.pipeline.submit("next", 1) == "next"
@@ -239,7 +239,7 @@ def test_command_too_large_for_an_entry_is_refused_alone() -> None:
     async def course(world: World) -> None:
         world.writer.error = BatchTooLarge()
         large = world.pipeline.submit("large", 1)
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         with pytest.raises(RequestTooLarge):
             await large
         world.writer.error = None
@@ -255,7 +255,7 @@ def test_error_under_a_batch_fails_the_replica_even_after_leadership_ended(stopp
         error = InvariantBroken(detail="the file contradicts itself")
         world.writer.error, world.writer.held = error, asyncio.Event()
         world.pipeline.submit("a", 1).add_done_callback(lambda done: done.exception())
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         await asyncio.sleep(0.1)
         if stopped:
             world.pipeline.stop()
@@ -271,7 +271,7 @@ def test_batches_that_fail_to_begin_fail_the_replica() -> None:
         error = InvariantBroken(detail="no room to ask for")
         world.room = error
         world.pipeline.submit("a", 1)
-        world.pipeline.open_gate()
+        world.pipeline.resume_batches()
         assert world.failures == [error]
 
     run(course)
@@ -281,8 +281,8 @@ def test_nobody_waits_for_a_drain_that_was_given_up() -> None:
     async def course(world: World) -> None:
         world.writer.held = asyncio.Event()
         answer = world.pipeline.submit("a", 1)
-        world.pipeline.open_gate()
-        given_up, kept = world.pipeline.drained(), world.pipeline.drained()
+        world.pipeline.resume_batches()
+        given_up, kept = world.pipeline.wait_drained(), world.pipeline.wait_drained()
         given_up.cancel()
         world.writer.held.set()
         await kept

@@ -11,10 +11,10 @@ import pytest
 
 from dqlite_py.errors import ReadInterrupted, ServerStopped, TooManyRequests
 from dqlite_py.loop import askers
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.loop.askers import CURRENT_CLIENT
 from dqlite_py.replica import read_turns
-from dqlite_py.replica.read_turns import ReadTurns
-from dqlite_py.sqlite.readers import Stop
+from dqlite_py.replica.read_turns import ReadScheduler
+from dqlite_py.sqlite.readers import ReadCancellation
 from tests.kit.loop import run_virtual
 
 BIG_S, SMALL_S = 1.0, 0.001
@@ -24,7 +24,7 @@ class TimedWorker:
     """A thread whose jobs say how long they take."""
 
     def __init__(self) -> None:
-        self.jobs: list[Stop] = []
+        self.jobs: list[ReadCancellation] = []
         self.closed = False
 
     def run(self, job: Callable[[], Any]) -> Awaitable[Any]:
@@ -49,13 +49,13 @@ class Client:
 class Scene:
     def __init__(self, threads: int = 2) -> None:
         self.workers = [TimedWorker() for _ in range(threads)]
-        self.turns = ReadTurns(self.workers)
+        self.turns = ReadScheduler(self.workers)
         self.begun: list[tuple[object, str]] = []
-        self.stops: list[Stop] = []
+        self.stops: list[ReadCancellation] = []
         self.ended_s: dict[str, list[float]] = {}
 
     def ask(self, client: object, name: str, cost_s: float) -> asyncio.Task[Any]:
-        def job(stop: Stop) -> float:
+        def job(stop: ReadCancellation) -> float:
             self.begun.append((client, name))
             self.stops.append(stop)
             return cost_s
@@ -65,7 +65,7 @@ class Scene:
             self.ended_s.setdefault(name, []).append(asyncio.get_running_loop().time())
 
         context = copy_context()
-        context.run(ASKER.set, client)
+        context.run(CURRENT_CLIENT.set, client)
         return asyncio.get_running_loop().create_task(read(), context=context)
 
     def flood(self, client: object, count: int, cost_s: float) -> list[asyncio.Task[Any]]:
@@ -179,10 +179,10 @@ def test_a_read_that_is_given_up_while_it_runs_is_told_to_stop() -> None:
         scene, client = Scene(threads=1), Client()
         running = scene.ask(client, "running", BIG_S)
         await begun([running])
-        assert [one.wanted for one in scene.stops] == [False]
+        assert [one.cancelled for one in scene.stops] == [False]
         running.cancel()
         await asyncio.wait([running])
-        assert [one.wanted for one in scene.stops] == [True]
+        assert [one.cancelled for one in scene.stops] == [True]
         await scene.ask(client, "next", SMALL_S)
         assert scene.ended_s["next"][0] >= BIG_S, "the thread is busy until its query has ended"
 
@@ -192,7 +192,7 @@ def test_a_read_that_is_given_up_while_it_runs_is_told_to_stop() -> None:
 def test_what_waits_is_bounded_at_the_cost_of_the_longest_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(read_turns, "MOST_WAITING", 10)
+    monkeypatch.setattr(read_turns, "MAX_WAITING_READS", 10)
 
     async def main() -> None:
         scene, flooder, other = Scene(threads=1), Client(), Client()
@@ -212,17 +212,17 @@ def test_what_waits_is_bounded_at_the_cost_of_the_longest_queue(
 
 def test_a_client_that_takes_no_answers_has_no_turn_until_it_does() -> None:
     async def main() -> None:
-        scene, slow, other = Scene(threads=1), askers.Client(), Client()
+        scene, slow, other = Scene(threads=1), askers.ClientState(), Client()
         first = scene.ask(slow, "first", SMALL_S)
         held_back = scene.flood(slow, 5, SMALL_S)
         await begun(held_back)
-        slow.behind = True
+        slow.reads_paused = True
         await first
         await asyncio.gather(*(scene.ask(other, "other", BIG_S) for _ in range(3)))
         assert not any(one.done() for one in held_back)
         held_back[0].cancel()
         await begun(held_back)
-        slow.caught_up()
+        slow.resume_reads()
         await asyncio.gather(*held_back[1:])
         assert scene.turns.waiting == 0
         assert [name for _, name in scene.begun].count("flood") == 4
@@ -233,18 +233,18 @@ def test_a_client_that_takes_no_answers_has_no_turn_until_it_does() -> None:
 def test_reads_that_are_held_back_count_and_end_with_the_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(read_turns, "MOST_WAITING", 10)
+    monkeypatch.setattr(read_turns, "MAX_WAITING_READS", 10)
 
     async def main() -> None:
-        scene, slow, other = Scene(threads=1), askers.Client(), Client()
-        slow.behind = True
+        scene, slow, other = Scene(threads=1), askers.ClientState(), Client()
+        slow.reads_paused = True
         held_back = scene.flood(slow, 10, SMALL_S)
         await begun(held_back)
         await asyncio.gather(*(scene.ask(other, "other", SMALL_S) for _ in range(5)))
         assert any(one.done() for one in held_back), "who waits for itself made no room"
         scene.turns.close()
         await asyncio.wait(held_back)
-        slow.caught_up()
+        slow.resume_reads()
         assert {type(one.exception()) for one in held_back} == {TooManyRequests, ReadInterrupted}
 
     play(main)

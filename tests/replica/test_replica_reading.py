@@ -91,7 +91,7 @@ def test_writers_go_on_when_the_hard_limit_ends(tmp_path: Path) -> None:
         assert leader.checkpoints > 2
         assert slowest_s < 1.0
 
-    limits = replace(SMALL_LIMITS, checkpoint_soft_bytes=64 << 10, checkpoint_hard_bytes=64 << 10)
+    limits = replace(SMALL_LIMITS, wal_soft_limit_bytes=64 << 10, wal_hard_limit_bytes=64 << 10)
     play(tmp_path, scene, limits=limits)
 
 
@@ -99,13 +99,13 @@ def _barrier(
     loop: asyncio.AbstractEventLoop, waiting: list[Callable[[], None]]
 ) -> tuple[ReadBarrier, asyncio.Task[None]]:
     def begin(context: bytes) -> None:
-        loop.call_soon(barrier.confirmed, context, 10)
+        loop.call_soon(barrier.on_read_confirmed, context, 10)
 
     barrier = ReadBarrier(
         SimClock(loop),
         prefix=b"reader",
         timeout_s=7.0,
-        most_waiting=100,
+        max_waiting=100,
         begin=begin,
         when_applied=lambda _index, callback: waiting.append(callback),
     )
@@ -118,7 +118,7 @@ def test_a_confirmed_read_that_is_never_applied_times_out() -> None:
         barrier, reading = _barrier(asyncio.get_running_loop(), waiting)
         for _ in range(80):
             await asyncio.sleep(0.1)
-            barrier.check()
+            barrier.check_timeouts()
         assert waiting
         with pytest.raises(RequestTimeout):
             await reading
@@ -134,7 +134,7 @@ def test_who_reads_alone_begins_a_round_at_once_and_others_share_the_next(lone: 
     def begin(context: bytes) -> None:
         begun.append(context)
         if lone:
-            barrier.confirmed(context, 1)
+            barrier.on_read_confirmed(context, 1)
 
     begun: list[bytes] = []
 
@@ -144,7 +144,7 @@ def test_who_reads_alone_begins_a_round_at_once_and_others_share_the_next(lone: 
             SimClock(asyncio.get_running_loop()),
             prefix=b"",
             timeout_s=1.0,
-            most_waiting=100,
+            max_waiting=100,
             begin=begin,
             when_applied=lambda _index, callback: callback(),
         )
@@ -155,7 +155,7 @@ def test_who_reads_alone_begins_a_round_at_once_and_others_share_the_next(lone: 
             assert len(begun) - before == at_once
             await asyncio.sleep(0)
             while not all(one.done() for one in answers):
-                barrier.confirmed(begun[-1], 1)
+                barrier.on_read_confirmed(begun[-1], 1)
             assert len(begun) - before == rounds
 
     barrier: ReadBarrier
@@ -168,7 +168,7 @@ def test_a_confirmed_read_ends_with_the_replica() -> None:
         barrier, reading = _barrier(asyncio.get_running_loop(), waiting)
         await asyncio.sleep(0.1)
         assert waiting
-        barrier.fail(RequestTimeout())
+        barrier.fail_all(RequestTimeout())
         with pytest.raises(RequestTimeout):
             await reading
 
@@ -181,13 +181,13 @@ def test_a_round_is_confirmed_however_slowly_it_is_answered() -> None:
         found: list[Exception | None] = []
 
         def answer_late(context: bytes) -> None:
-            loop.call_later(1.3, lambda: barrier.confirmed(context, 1))
+            loop.call_later(1.3, lambda: barrier.on_read_confirmed(context, 1))
 
         barrier = ReadBarrier(
             SimClock(loop),
             prefix=b"n1",
             timeout_s=7.0,
-            most_waiting=9,
+            max_waiting=9,
             begin=answer_late,
             when_applied=lambda _index, then: then(),
         )
@@ -195,10 +195,10 @@ def test_a_round_is_confirmed_however_slowly_it_is_answered() -> None:
             barrier.join(found.append)
             for _ in range(9):
                 await asyncio.sleep(0.1)
-                barrier.check()
+                barrier.check_timeouts()
         for _ in range(20):
             await asyncio.sleep(0.1)
-            barrier.check()
+            barrier.check_timeouts()
         assert found == [None, None]
 
     run_virtual(main)

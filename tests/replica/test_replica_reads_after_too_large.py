@@ -10,7 +10,7 @@ from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import play
 from tests.replica.test_replica_databases import made, rows, write
 
-LIMITS = replace(SMALL_LIMITS, entry_frames_bytes_max=1 << 20, transaction_frames_bytes_max=1 << 20)
+LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20, max_transaction_frames_bytes=1 << 20)
 LARGE = "INSERT INTO t(b) VALUES(zeroblob(700000))"
 
 
@@ -18,17 +18,17 @@ def test_reads_do_not_wait_while_a_transaction_comes_before_the_rerun(tmp_path: 
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         databases, loop = leader.replica.databases, asyncio.get_running_loop()
-        first = await databases.hold("app", 5.0)
+        first = await databases.begin_transaction("app", 5.0)
         writing = [asyncio.ensure_future(write(leader, "app", LARGE)) for _ in range(2)]
-        holding = asyncio.ensure_future(databases.hold("app", 5.0))
+        holding = asyncio.ensure_future(databases.begin_transaction("app", 5.0))
         await asyncio.sleep(0.1)
-        first.abandon()  # now both writes run, together; then it is the transaction's turn
+        first.roll_back()  # now both writes run, together; then it is the transaction's turn
         second = await holding
         assert not any(one.done() for one in writing)
         began_s = loop.time()
         assert await rows(leader, "app", "SELECT count(*) FROM t") == [0]
         assert loop.time() - began_s < 0.5
-        second.abandon()
+        second.roll_back()
         await asyncio.gather(*writing)
         assert await rows(leader, "app", "SELECT count(*) FROM t") == [2]
 
@@ -39,16 +39,16 @@ def test_reads_do_not_wait_for_a_rerun_that_nobody_wants_any_more(tmp_path: Path
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         databases = leader.replica.databases
-        first = await databases.hold("app", 5.0)
+        first = await databases.begin_transaction("app", 5.0)
         writing = [asyncio.ensure_future(write(leader, "app", LARGE)) for _ in range(2)]
-        holding = asyncio.ensure_future(databases.hold("app", 5.0))
+        holding = asyncio.ensure_future(databases.begin_transaction("app", 5.0))
         await asyncio.sleep(0.1)
-        first.abandon()
+        first.roll_back()
         second = await holding
         for one in writing:
             one.cancel()
         await asyncio.sleep(0)
-        second.abandon()
+        second.roll_back()
         async with asyncio.timeout(5.0):
             assert await rows(leader, "app", "SELECT count(*) FROM t") == [0]
 

@@ -35,17 +35,17 @@ def test_speculation_is_never_seen_on_the_loop(tmp_path: Path) -> None:
         old = await made(cluster)
         databases, app = old.replica.databases, old.database("app")
         assert app is not None
-        assert databases.read_now("app", texts) == (["old"], databases.newest("app"))
+        assert databases.read_inline("app", texts) == (["old"], databases.last_write_index("app"))
         isolate(cluster, old)
         writing = asyncio.create_task(outcome_of(write(old, "INSERT INTO t(b) VALUES('never')")))
-        await cluster.wait_for(lambda: len(app.db.read_now(texts)) == 2, "the speculation")
-        assert databases.read_now("app", texts) is None
+        await cluster.wait_for(lambda: len(app.db.read_inline(texts)) == 2, "the speculation")
+        assert databases.read_inline("app", texts) is None
         rollbacks = app.rollback_count
         while app.rollback_count == rollbacks:
-            assert databases.read_now("app", texts) in (None, (["old"], app.last_frames))
+            assert databases.read_inline("app", texts) in (None, (["old"], app.last_write_index))
             await asyncio.sleep(0.01)
         assert isinstance(await writing, LeaderChanged)
-        assert databases.read_now("app", texts) == (["old"], app.last_frames)
+        assert databases.read_inline("app", texts) == (["old"], app.last_write_index)
 
     play(tmp_path, scene)
 
@@ -55,13 +55,20 @@ def test_the_number_moves_with_each_write_here_and_on_followers(tmp_path: Path) 
         leader = await made(cluster)
         follower = others_than(cluster, leader)[0].replica.databases
         await cluster.settle()
-        assert follower.read_now("app", texts) is None, "its connections are not open"
+        assert follower.read_inline("app", texts) is None, "its connections are not open"
         _, before = await follower.read("app", texts)
-        assert follower.read_now("app", texts) == (["old"], before)
+        assert follower.read_inline("app", texts) == (["old"], before)
         await write(leader, "INSERT INTO t(b) VALUES('new')")
         await cluster.settle()
-        assert follower.newest("app") == leader.replica.databases.newest("app") > before
-        assert follower.read_now("app", texts) == (["old", "new"], follower.newest("app"))
+        assert (
+            follower.last_write_index("app")
+            == leader.replica.databases.last_write_index("app")
+            > before
+        )
+        assert follower.read_inline("app", texts) == (
+            ["old", "new"],
+            follower.last_write_index("app"),
+        )
 
     play(tmp_path, scene)
 
@@ -69,9 +76,9 @@ def test_the_number_moves_with_each_write_here_and_on_followers(tmp_path: Path) 
 def test_only_databases_of_users_are_read_on_the_loop(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         databases = (await made(cluster)).replica.databases
-        assert databases.read_now("etcd", lambda session: 1) is None
-        assert databases.read_now("none", lambda session: 1) is None
-        assert databases.newest("none") == -1
+        assert databases.read_inline("etcd", lambda session: 1) is None
+        assert databases.read_inline("none", lambda session: 1) is None
+        assert databases.last_write_index("none") == -1
 
     play(tmp_path, scene)
 
@@ -84,7 +91,7 @@ def test_a_disk_that_fails_a_read_on_the_loop_fails_the_replica(tmp_path: Path) 
             raise DiskFailed(path="app", detail="unreadable")
 
         with pytest.raises(DiskFailed):
-            leader.replica.databases.read_now("app", query)
+            leader.replica.databases.read_inline("app", query)
         await cluster.wait_for(lambda: leader.parts.tasks._error, "the replica knows")
 
     play(tmp_path, scene)

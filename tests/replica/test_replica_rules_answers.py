@@ -8,7 +8,7 @@ from typing import Any
 
 from dqlite_py.errors import LeaderChanged
 from dqlite_py.kv import leases
-from dqlite_py.lease.service import LeaseTables
+from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Message, MessageKind
 from tests.kit.sim_cluster import SimCluster, SimReplica
@@ -55,7 +55,7 @@ async def depose_unnoticed(cluster: SimCluster, old: SimReplica) -> SimReplica:
             term=old.replica.term,
         )
     )
-    heir.driver.take_outputs()
+    heir.driver.process_outputs()
     await cluster.wait_for(lambda: heir.replica.is_leader, "the heir leads")
     return heir
 
@@ -87,13 +87,13 @@ def test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived(tmp_path: P
         leader = leader_of(cluster)
         await put(leader, b"k", b"old")
         begun: list[float] = []
-        round_of = leader.parts.barrier.join
+        round_of = leader.parts.read_barrier.join
 
         def join(done: Any) -> None:
             begun.append(asyncio.get_running_loop().time())
             round_of(done)
 
-        leader.parts.barrier.join = join  # type: ignore[method-assign]
+        leader.parts.read_barrier.join = join  # type: ignore[method-assign]
         arrived_s = asyncio.get_running_loop().time()
         assert await put_if_value(leader, b"k", b"other", b"new") is False
         assert len(begun) == 1
@@ -138,7 +138,7 @@ def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
         below = hosted.batch_number
         comparing = [
             asyncio.create_task(put_if_value(old, b"k", b"old", b"newest"))
-            for _ in range(cluster.limits.overlap_commands_min)
+            for _ in range(cluster.limits.min_pipelined_batch_commands)
         ]
         await cluster.wait_for(
             lambda: hosted.batch_number > below, "they run on top, where k is b'speculative'"
@@ -158,16 +158,17 @@ def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
 def test_a_gated_read_never_returns_what_is_rolled_back_later(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
-        tables = LeaseTables(old.replica, old.machine)
+        tables = LeaseStore(old.replica, old.machine)
         await tables.grant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=60))
         isolate(cluster, old)
         granting = asyncio.create_task(
             outcome_of(tables.grant(rpc_pb2.LeaseGrantRequest(ID=2, TTL=60)))
         )
         await cluster.wait_for(
-            lambda: len(old.replica.read_now(leases.load)) == 2, "the second lease in SQLite"
+            lambda: len(old.replica.read_inline(leases.load_leases)) == 2,
+            "the second lease in SQLite",
         )
-        reading = asyncio.create_task(old.replica.read_gated(leases.load))
+        reading = asyncio.create_task(old.replica.read_committed(leases.load_leases))
         await asyncio.sleep(0.3)
         assert not reading.done()  # the second lease is there, but only speculatively
         new = await other_leader(cluster, old)
@@ -175,7 +176,7 @@ def test_a_gated_read_never_returns_what_is_rolled_back_later(tmp_path: Path) ->
         assert isinstance(await granting, LeaderChanged)
         cluster.network.heal()
         await put(new, b"k")
-        assert [lease for lease, _ in await old.replica.read_gated(leases.load)] == [1]
+        assert [lease for lease, _ in await old.replica.read_committed(leases.load_leases)] == [1]
         await assert_identical(cluster)
 
     play(tmp_path, scene)
@@ -184,11 +185,13 @@ def test_a_gated_read_never_returns_what_is_rolled_back_later(tmp_path: Path) ->
 def test_a_gated_read_returns_what_it_saw_once_that_is_committed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        tables = LeaseTables(leader.replica, leader.machine)
+        tables = LeaseStore(leader.replica, leader.machine)
         isolate(cluster, leader)
         granting = asyncio.create_task(tables.grant(rpc_pb2.LeaseGrantRequest(ID=2, TTL=60)))
-        await cluster.wait_for(lambda: leader.replica.read_now(leases.load), "a lease in SQLite")
-        reading = asyncio.create_task(leader.replica.read_gated(leases.load))
+        await cluster.wait_for(
+            lambda: leader.replica.read_inline(leases.load_leases), "a lease in SQLite"
+        )
+        reading = asyncio.create_task(leader.replica.read_committed(leases.load_leases))
         await asyncio.sleep(0.1)
         assert not reading.done()
         cluster.network.heal()

@@ -80,11 +80,11 @@ def test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it(
 
         monkeypatch.setattr(HostedDatabase, "open_sql", open_sql)
         await old.start()
-        await old.replica.ready()
+        await old.replica.wait_ready()
         assert opened_at == [commit]
         await asyncio.sleep(0.2)
         assert old.replica.applied_index == commit < old.log.last_index()
-        assert commit > old.hosted[0].base
+        assert commit > old.hosted[0].base_index
         assert rows_seen_by_sqlite(old, b"uncommitted") == 0
         assert await get(old, b"k8", serializable=True) is not None
         await cluster.wait_for(
@@ -92,7 +92,9 @@ def test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it(
         )
         await assert_identical(cluster)
 
-    no_checkpoints = replace(SMALL_LIMITS, checkpoint_entries=10**6, checkpoint_soft_bytes=1 << 40)
+    no_checkpoints = replace(
+        SMALL_LIMITS, checkpoint_interval_entries=10**6, wal_soft_limit_bytes=1 << 40
+    )
     play(tmp_path, scene, limits=no_checkpoints)
 
 
@@ -104,7 +106,7 @@ def test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_write
         member = others_than(cluster, leader)[0]
         await put_many(leader, "k", 5)
         await settle_follower(cluster, member)
-        covered = member.hosted[0].last_frames
+        covered = member.hosted[0].last_write_index
         member.disk._random = NothingSurvives()
 
         def fault(operation: str, path: str) -> OSError | None:
@@ -132,7 +134,7 @@ def test_a_commit_index_below_a_base_refuses_to_start(tmp_path: Path, entries: i
         await settle_follower(cluster, member)
         await member.replica.checkpoint()
         await member.crash()
-        beyond = BaseIndex(index=1000, last_frames=1000)
+        beyond = BaseIndex(index=1000, last_write_index=1000)
         base_index.store(member.disk, base_path(member), beyond)
         refused = await outcome_of(member.start())
         if refused is None:
@@ -150,8 +152,10 @@ def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes(
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        changes = leader.parts.changes
-        changes._env = replace(changes._env, files=SleepyWorker(changes._env.files, 0.1))
+        changes = leader.parts.state_changes
+        changes._env = replace(
+            changes._env, file_worker=SleepyWorker(changes._env.file_worker, 0.1)
+        )
         trace = leader.disk.trace
         removal = f"unlink {leader.path}/raft/"
         number = 0
@@ -188,12 +192,12 @@ def test_the_base_is_that_of_the_checkpoints_beginning(tmp_path: Path, leads: bo
         await settle_follower(cluster, member)
         hosted = member.hosted[0]
         sampled = member.replica.applied_index
-        hosted.checkpointer = LateWorker(hosted.checkpointer, 0.5)
+        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 0.5)
         checkpointing = asyncio.create_task(member.replica.checkpoint())
         await asyncio.sleep(0.1)
         await put_many(leader, "meanwhile", 5)  # admitted: the checkpoint's limit is fixed
         await checkpointing
-        assert hosted.base == sampled
+        assert hosted.base_index == sampled
         await settle_follower(cluster, member)
         assert member.replica.applied_index >= sampled + 5
         await member.crash()
@@ -214,7 +218,7 @@ def test_an_idle_database_does_not_pin_the_log(tmp_path: Path) -> None:
             await leader.replica.update_member(leader.number, name=f"name{number}")
         await leader.replica.checkpoint()
         applied = leader.replica.applied_index
-        assert leader.hosted[0].base == applied
+        assert leader.hosted[0].base_index == applied
         assert leader.first_index == applied - cluster.limits.catch_up_entries + 1
 
     play(tmp_path, scene)
@@ -237,7 +241,7 @@ def test_the_log_starts_with_the_members_and_databases_of_that_index(tmp_path: P
         isolate(cluster, member)
         await member.start()
         # Nothing but its own files tells it of members and databases now.
-        await member.replica.ready()
+        await member.replica.wait_ready()
         assert [m.name for m in member.replica.members()][:2] == ["n1", "early"]
         assert [record.name for record in member.catalog.databases] == ["etcd"]
         assert await get(member, b"k20", serializable=True) is not None
@@ -281,11 +285,11 @@ async def checkpoint_with_cut(
     member.disk.cut_power_at = number
     started = await outcome_of(member.start())
     if started is None:
-        await outcome_of(asyncio.wait_for(member.replica.ready(), 1.0))
+        await outcome_of(asyncio.wait_for(member.replica.wait_ready(), 1.0))
         await outcome_of(asyncio.wait_for(member.replica.checkpoint(), 1.0))
     else:
         assert isinstance(started, PowerCut | DqliteError), started
 
 
 def test_a_new_database_comes_from_its_entry_with_one_content_everywhere() -> None:
-    assert Database.create_genesis(1024) == Database.create_genesis(1024)
+    assert Database.create_empty_image(1024) == Database.create_empty_image(1024)

@@ -34,7 +34,9 @@ from tests.kit.sim_scenes import (
 def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(SimWorker, "run_short", SimWorker.run)  # no job escapes the delay by chance
+    monkeypatch.setattr(
+        SimWorker, "run_inline_if_idle", SimWorker.run
+    )  # no job escapes the delay by chance
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
@@ -51,7 +53,7 @@ def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
                 pipeline = heir.pipeline
                 assert pipeline is not None
                 assert not pipeline.term
-                assert pipeline.pending == 0
+                assert pipeline.pending_commands == 0
             await asyncio.sleep(0.005)
         assert waited > 10
         await transfer
@@ -69,9 +71,11 @@ def test_members_stop_rather_than_apply_frames_of_another_prefix(
         leader = leader_of(cluster)
         await put(leader, b"k")
         applied = leader.replica.applied_index
-        good = frames_entry(leader, applied)._replace(previous=applied)
+        good = frames_entry(leader, applied)._replace(previous_index=applied)
         bad = good._replace(**forged)
-        data = entries.encode_frames(bad.database, bad.term, bad.previous, bad.note, bad.frames)
+        data = entries.encode_frames(
+            bad.database_id, bad.term, bad.previous_index, bad.metadata, bad.frames
+        )
         assert leader.driver.propose(leader.replica.term, data) is not None
 
         def stopped() -> list[BaseException]:
@@ -128,7 +132,7 @@ def test_a_dropped_proposal_is_rolled_back_and_the_write_done_once_elsewhere(
         hosted = leader.primary
         assert hosted is not None
         await cluster.wait_for(lambda: hosted.rollback_count, "the rollback")
-        assert not hosted.db.speculative
+        assert not hosted.db.has_speculation
         assert not leader.replica.is_leader
         assert rows_seen_by_sqlite(leader, b"k") == 0
         await writing
@@ -174,7 +178,7 @@ def test_an_old_leaders_own_entry_is_injected_after_its_rollback(tmp_path: Path)
         hosted = old.primary
         assert hosted is not None
         await cluster.wait_for(
-            lambda: hosted.rollback_count and not hosted.rolling_back, "the rollback"
+            lambda: hosted.rollback_count and not hosted.is_rolling_back, "the rollback"
         )
         assert rows_seen_by_sqlite(old, b"k") == 0
         await cluster.wait_for(
@@ -214,10 +218,10 @@ def test_a_leader_that_was_deposed_refuses_what_it_did_not_propose(tmp_path: Pat
         every = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")  # never on the event loop
         writing = asyncio.create_task(outcome_of(old.kv.delete_range(every)))
         await asyncio.sleep(0.1)
-        assert pipeline.pending == 1
+        assert pipeline.pending_commands == 1
         isolate(cluster, old)
         old.leadership.stop()
-        assert pipeline.pending == 0
+        assert pipeline.pending_commands == 0
         with pytest.raises(NotLeader):
             pipeline.submit(None, 0)
         cluster.network.heal()

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import KeyNotFound, RequestTooLarge, StatementFailed
-from dqlite_py.lease.service import LeaseService, LeaseTables
+from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     LateWorker,
@@ -32,9 +32,9 @@ from tests.kit.sim_scenes import (
 KIB = 1 << 10
 BY_BYTES = replace(
     SMALL_LIMITS,
-    checkpoint_soft_bytes=128 * KIB,
-    checkpoint_hard_bytes=512 * KIB,
-    checkpoint_entries=1 << 30,
+    wal_soft_limit_bytes=128 * KIB,
+    wal_hard_limit_bytes=512 * KIB,
+    checkpoint_interval_entries=1 << 30,
 )
 
 
@@ -67,10 +67,10 @@ def test_constant_load_does_not_grow_the_virtual_wal(tmp_path: Path, leads: bool
         watched = leader if leads else others_than(cluster, leader)[0]
         hosted = watched.hosted[0]
         # Writes go on meanwhile. Each checkpoint waits twice: for its end, and for its base.
-        hosted.checkpointer = LateWorker(hosted.checkpointer, 0.0025)
+        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 0.0025)
         largest = await load(cluster, 150, watched)
         assert watched.checkpoints > 3
-        assert largest < 3 * BY_BYTES.checkpoint_soft_bytes
+        assert largest < 3 * BY_BYTES.wal_soft_limit_bytes
         await assert_identical(cluster)
 
     play(tmp_path, scene, limits=BY_BYTES)
@@ -80,7 +80,7 @@ def test_new_batches_are_admitted_while_a_checkpoint_copies(tmp_path: Path) -> N
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         hosted = leader.hosted[0]
-        hosted.checkpointer = LateWorker(hosted.checkpointer, 1.0)
+        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 1.0)
         await put(leader, b"k")
         checkpointing = asyncio.create_task(leader.replica.checkpoint())
         await asyncio.sleep(0.1)
@@ -97,7 +97,7 @@ def test_a_checkpoint_frees_what_it_copied_and_keeps_what_came_meanwhile(tmp_pat
         hosted = leader.hosted[0]
         await load(cluster, 20, leader)
         copied_bytes = leader.wal_bytes
-        hosted.checkpointer = LateWorker(hosted.checkpointer, 1.0)
+        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 1.0)
         checkpointing = asyncio.create_task(leader.replica.checkpoint())
         await asyncio.sleep(0.01)
         await load(cluster, 10, leader)  # admitted at once
@@ -106,8 +106,8 @@ def test_a_checkpoint_frees_what_it_copied_and_keeps_what_came_meanwhile(tmp_pat
         assert 0 < leader.wal_bytes < copied_bytes / 2
         await assert_identical(cluster)
 
-    limit_bytes = BY_BYTES.checkpoint_hard_bytes
-    play(tmp_path, scene, limits=replace(BY_BYTES, checkpoint_soft_bytes=limit_bytes))
+    limit_bytes = BY_BYTES.wal_hard_limit_bytes
+    play(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
 
 
 def test_writes_go_on_after_a_checkpoint_that_was_given_up(tmp_path: Path) -> None:
@@ -117,16 +117,16 @@ def test_writes_go_on_after_a_checkpoint_that_was_given_up(tmp_path: Path) -> No
         leader = leader_of(cluster)
         await load(cluster, 20, leader)
         hosted = leader.hosted[0]
-        as_before = hosted.checkpointer
-        hosted.checkpointer = LateWorker(as_before, 1.0)
+        as_before = hosted.checkpoint_worker
+        hosted.checkpoint_worker = LateWorker(as_before, 1.0)
         await give_up(asyncio.create_task(leader.replica.checkpoint()), 0.1)
-        hosted.checkpointer = as_before
+        hosted.checkpoint_worker = as_before
         async with asyncio.timeout(60.0):
             await load(cluster, 100, leader)
         await assert_identical(cluster)
 
-    limit_bytes = BY_BYTES.checkpoint_hard_bytes
-    play(tmp_path, scene, limits=replace(BY_BYTES, checkpoint_soft_bytes=limit_bytes))
+    limit_bytes = BY_BYTES.wal_hard_limit_bytes
+    play(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
 
 
 def test_memory_is_freed_though_the_writer_was_at_work_the_last_time(tmp_path: Path) -> None:
@@ -148,16 +148,16 @@ def test_what_a_checkpoint_leaves_raises_the_hard_limit_by_little(tmp_path: Path
         leader = leader_of(cluster)
         watched = others_than(cluster, leader)[0]
         hosted = watched.hosted[0]
-        hosted.checkpointer = LateWorker(hosted.checkpointer, 1.0)
+        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 1.0)
         largest = 0
         for _ in range(600):
             largest = max(largest, await load(cluster, 1, watched))
             await asyncio.sleep(0.01)
-        left_bytes = 2 * BY_BYTES.checkpoint_soft_bytes
-        assert largest < BY_BYTES.checkpoint_hard_bytes + left_bytes
+        left_bytes = 2 * BY_BYTES.wal_soft_limit_bytes
+        assert largest < BY_BYTES.wal_hard_limit_bytes + left_bytes
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(BY_BYTES, applying_bytes_max=64 * KIB))
+    play(tmp_path, scene, limits=replace(BY_BYTES, max_applying_bytes=64 * KIB))
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -166,8 +166,8 @@ def test_at_the_hard_limit_writes_wait_for_the_checkpoint(tmp_path: Path, leads:
         leader = leader_of(cluster)
         watched = leader if leads else others_than(cluster, leader)[0]
         hosted = watched.hosted[0]
-        inner = hosted.checkpointer
-        hosted.checkpointer = LateWorker(inner, 3.0)
+        inner = hosted.checkpoint_worker
+        hosted.checkpoint_worker = LateWorker(inner, 3.0)
         loading = asyncio.create_task(load(cluster, 150, watched))
         await cluster.wait_for(lambda: not watched.has_room, "the hard limit")
         full_bytes = watched.wal_bytes
@@ -175,7 +175,7 @@ def test_at_the_hard_limit_writes_wait_for_the_checkpoint(tmp_path: Path, leads:
         slack_bytes = 64 * KIB  # what was under way already
         assert watched.wal_bytes < full_bytes + slack_bytes
         assert loading.done() is not leads  # a follower's memory holds up nobody else
-        hosted.checkpointer = inner
+        hosted.checkpoint_worker = inner
         await loading
         await assert_identical(cluster)
 
@@ -192,7 +192,7 @@ async def together(leader: SimReplica, requests: list[Any]) -> list[Any]:
     pipeline = leader.pipeline
     assert pipeline is not None
     kv = leader.kv
-    pipeline.close_gate()
+    pipeline.pause_batches()
     tasks = [
         asyncio.create_task(
             outcome_of(kv.put(one) if isinstance(one, rpc_pb2.PutRequest) else kv.txn(one))
@@ -200,8 +200,8 @@ async def together(leader: SimReplica, requests: list[Any]) -> list[Any]:
         for one in requests
     ]
     await asyncio.sleep(0.01)
-    assert pipeline.pending == len(requests)
-    pipeline.open_gate()
+    assert pipeline.pending_commands == len(requests)
+    pipeline.resume_batches()
     return [await task for task in tasks]
 
 
@@ -224,7 +224,7 @@ def test_a_refused_request_leaves_no_gap_in_the_revisions_of_its_batch(tmp_path:
 def ending_transactions(execute: Callable[..., Any]) -> Callable[..., Any]:
     """Make every put of the key b"culprit" roll back the whole transaction."""
 
-    def wrapped(session: Session, command: Any) -> Any:
+    def wrapped(session: SqlConnection, command: Any) -> Any:
         result = execute(session, command)
         if command.request.key == b"culprit":
             session.execute("ROLLBACK")
@@ -270,15 +270,15 @@ def test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused(
         assert await get(leader, b"huge") is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, entry_frames_bytes_max=64 * KIB))
+    play(tmp_path, scene, limits=replace(SMALL_LIMITS, max_entry_frames_bytes=64 * KIB))
 
 
 def lease_service(cluster: SimCluster, member: SimReplica) -> LeaseService:
     return LeaseService(
         member.replica,
-        LeaseTables(member.replica, member.machine),
+        LeaseStore(member.replica, member.machine),
         random.Random(member.number),
-        member.parts.world.clock.now_s,
+        member.parts.seams.clock.now_s,
         election_timeout_s=cluster.limits.election_timeout_s,
     )
 

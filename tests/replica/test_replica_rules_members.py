@@ -16,7 +16,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.raft import ConfChange, EntryKind, decode_conf_change
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.member_changes import decode_context
+from dqlite_py.replica.member_changes import decode_change_context
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join, peer_url
 from tests.kit.sim_scenes import (
@@ -70,7 +70,7 @@ def test_a_removed_leader_steps_down_and_stops_and_the_rest_goes_on(tmp_path: Pa
         await put(old, b"k")
         through = others_than(cluster, old)[0]
         removing = asyncio.create_task(outcome_of(through.replica.remove_member(old.number)))
-        await asyncio.wait_for(old.replica.removed(), 10.0)
+        await asyncio.wait_for(old.replica.wait_removed(), 10.0)
         new = await cluster.wait_for(
             lambda: cluster.leader if cluster.leader is not old else None, "another leader"
         )
@@ -91,8 +91,8 @@ def test_a_removed_follower_hears_of_it_and_never_comes_back(tmp_path: Path) -> 
         leader = leader_of(cluster)
         gone = others_than(cluster, leader)[0]
         await leader.replica.remove_member(gone.number)
-        await asyncio.wait_for(gone.replica.removed(), 5.0)
-        assert gone.number in leader.catalog.removed
+        await asyncio.wait_for(gone.replica.wait_removed(), 5.0)
+        assert gone.number in leader.catalog.removed_member_ids
         again = Member(gone.number, "again", (peer_url(9),), (), True)
         with pytest.raises(MemberExists):
             await leader.parts.membership.add(again, "")
@@ -132,7 +132,7 @@ def test_the_record_and_the_token_travel_with_the_change(tmp_path: Path) -> None
         assert entry.kind is not EntryKind.NORMAL
         change = decode_conf_change(entry)
         assert isinstance(change, ConfChange)
-        context = decode_context(change.context)
+        context = decode_change_context(change.context)
         assert (context.member, context.token_id) == (record, "the token")
         for member in cluster.members:
             await member.replica.wait_applied(entry.index)

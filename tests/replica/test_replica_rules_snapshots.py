@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import DqliteError, LeaderChanged
 from dqlite_py.raft import SnapshotTemporarilyUnavailable
-from dqlite_py.replica.snapshot_receiver import Incoming
+from dqlite_py.replica.snapshot_receiver import IncomingSnapshot
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
@@ -66,14 +66,14 @@ def test_a_member_left_behind_gets_a_snapshot_and_then_the_log(tmp_path: Path) -
         revision = leader.kv.revision
         await behind.start()
         await caught_up(cluster, behind)
-        assert leader.snapshots.sent == behind.snapshots_received == 1
+        assert leader.snapshots.sent_count == behind.snapshots_received == 1
         assert behind.kv.revision == revision  # derived memory comes from the new tables
         assert behind.generation == 2
         assert behind.disk.exists(f"{behind.path}/db/2")
         assert not behind.disk.exists(f"{behind.path}/db/1")
         await put_many(leader, "later", 3)
         await caught_up(cluster, behind)
-        assert leader.snapshots.sent == 1
+        assert leader.snapshots.sent_count == 1
         assert await get(behind, b"later2", serializable=True) is not None
         await assert_identical(cluster)
 
@@ -93,9 +93,9 @@ def test_no_snapshot_is_taken_before_the_log_has_been_replayed(tmp_path: Path) -
         slow_down(member, "-writer", 0.2)
         snapshots = member.snapshots
         with pytest.raises(SnapshotTemporarilyUnavailable):
-            snapshots.current(2)
+            snapshots.snapshot_for(2)
         await cluster.wait_for(lambda: snapshots._stage, "a stage")
-        assert snapshots.current(2).index >= committed
+        assert snapshots.snapshot_for(2).index >= committed
 
     play(tmp_path, scene, size=1)
 
@@ -108,8 +108,8 @@ def test_who_waits_for_the_replay_finds_the_databases_open(tmp_path: Path) -> No
         await member.crash()
         await member.start()
         slow_down(member, "-writer", 0.2)
-        await member.parts.changes.replay()
-        assert all(hosted.sql_open for hosted in member.hosted)
+        await member.parts.state_changes.wait_for_replay()
+        assert all(hosted.is_sql_open for hosted in member.hosted)
 
     play(tmp_path, scene, size=1)
 
@@ -120,7 +120,7 @@ def test_a_joiner_gets_no_snapshot_from_before_it_was_added(tmp_path: Path) -> N
         await behind.start()
         await caught_up(cluster, behind)
         leader = leader_of(cluster)
-        staged = leader.snapshots.floor
+        staged = leader.snapshots.retention_index
         assert staged is not None  # kept a while for others that may need one
         joiner = await join(cluster, leader)
         await caught_up(cluster, joiner)
@@ -178,18 +178,18 @@ def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(tmp_path: Path) -> N
         leader = leader_of(cluster)
         await behind.start()
         quicken = slow_down(behind, "files", 0.2)  # the stream takes seconds
-        await cluster.wait_for(lambda: leader.snapshots.floor, "a staged snapshot")
-        floor = leader.snapshots.floor
+        await cluster.wait_for(lambda: leader.snapshots.retention_index, "a staged snapshot")
+        floor = leader.snapshots.retention_index
         assert floor is not None
         for round_number in range(4):
             await put_many(leader, f"during{round_number}/", 20)
             await leader.replica.checkpoint()
             assert leader.first_index <= floor + 1
-        assert leader.hosted[0].base > floor + 2 * cluster.limits.catch_up_entries
+        assert leader.hosted[0].base_index > floor + 2 * cluster.limits.catch_up_entries
         assert not behind.snapshots_received
         quicken()
         await caught_up(cluster, behind)
-        assert leader.snapshots.sent == behind.snapshots_received == 1
+        assert leader.snapshots.sent_count == behind.snapshots_received == 1
         await assert_identical(cluster)
 
     play(tmp_path, scene)
@@ -204,7 +204,7 @@ def test_a_stream_that_breaks_goes_on_where_it_was(tmp_path: Path) -> None:
         written: list[int] = []
         write = behind.sink._write
 
-        def count(incoming: Incoming, *chunk: Any) -> None:
+        def count(incoming: IncomingSnapshot, *chunk: Any) -> None:
             before = (incoming.file_number, incoming.offset)
             write(incoming, *chunk)
             if (incoming.file_number, incoming.offset) != before:
@@ -254,7 +254,7 @@ def test_a_slow_write_is_not_taken_back_while_no_snapshot_is_wanted(tmp_path: Pa
         await cluster.wait_for(lambda: leader.last_index > leader.commit_index, "it is proposed")
         hosted = leader.primary
         assert hosted is not None
-        await leader.parts.checkpointer.drained(hosted)
+        await leader.parts.checkpointer.drain_database(hosted)
         await writing
         assert leader_of(cluster) is leader
         assert await get(leader, b"k") == b"x"
@@ -307,7 +307,7 @@ def install_with_cut(folder: Path, number: int | None) -> SimReplica:
             await cluster.wait_for(
                 lambda: (
                     behind.stopped_by is not None
-                    or (behind.snapshots_received and not behind.sink.busy)
+                    or (behind.snapshots_received and not behind.sink.is_installing)
                 ),
                 "the installation or the power cut",
             )
@@ -317,7 +317,7 @@ def install_with_cut(folder: Path, number: int | None) -> SimReplica:
             await behind.crash()
             isolate(cluster, behind)
             await behind.start()
-            await behind.replica.ready()
+            await behind.replica.wait_ready()
         (check,) = await behind.replica.check_databases()
         assert check.problems == []
         state = await get(behind, b"generation", serializable=True)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import Compacted, DqliteError
-from dqlite_py.kv.upkeep import Upkeep
+from dqlite_py.kv.upkeep import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import assert_identical, play, put
@@ -70,7 +70,7 @@ class Course:
     async def defragment(self) -> None:
         async def shrink(member: SimReplica) -> None:
             before = member.replica.db_size_bytes
-            upkeep = Upkeep(member.replica, member.machine, cluster_version="3.6.0")
+            upkeep = KeyspaceMaintenance(member.replica, member.machine, cluster_version="3.6.0")
             await upkeep.defragment()
             self.shrunk += member.replica.db_size_bytes < before // 2
 

@@ -54,7 +54,7 @@ def test_a_snapshot_is_installed_though_somebody_waits_for_the_replay(
             behind.want_snapshot()  # as by a core that leads
             work = asyncio.sleep(0)
         asking = asyncio.ensure_future(outcome_of(work))
-        await cluster.wait_for(lambda: behind.sink.busy, "the snapshot")
+        await cluster.wait_for(lambda: behind.sink.is_installing, "the snapshot")
         assert not behind.has_replayed
         await cluster.wait_for(lambda: behind.snapshots_received, "its installation")
         found = await asking
@@ -63,7 +63,7 @@ def test_a_snapshot_is_installed_though_somebody_waits_for_the_replay(
         assert behind.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_entries=1000))
+    play(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
 
 
 @pytest.mark.parametrize("after", range(0, 24, 3))
@@ -140,4 +140,4 @@ def test_databases_are_not_examined_before_the_log_has_been_replayed(tmp_path: P
         (found,) = await behind.replica.check_databases()
         assert found.problems == []
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, checkpoint_entries=1000))
+    play(tmp_path, scene, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))

@@ -22,7 +22,7 @@ from dqlite_py.errors import (
     SnapshotDamaged,
 )
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.sums_file import SumsFile
+from dqlite_py.journal.sums_file import ChecksumFile
 from dqlite_py.raft import ConfState
 from dqlite_py.replica import catalog, entries
 from dqlite_py.replica.catalog import Catalog
@@ -30,22 +30,22 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.snapshot_messages import (
     SnapshotChunk,
     SnapshotFile,
-    SnapshotHead,
+    SnapshotHeader,
     decode_chunk,
-    decode_head,
-    decode_place,
+    decode_header,
+    decode_int_pair,
     encode_chunk,
-    encode_head,
-    encode_place,
+    encode_header,
+    encode_int_pair,
 )
-from dqlite_py.replica.snapshot_receiver import SnapshotSink
+from dqlite_py.replica.snapshot_receiver import SnapshotReceiver
 from tests.kit.disk import SimulatedDisk
 from tests.kit.replica_env import partial_env
 
 IMAGES = {"etcd": Random(1).randbytes(300), "app": Random(2).randbytes(90)}
 CHUNK_BYTES = 128
 MEMBERS = (Member(1, "one", ("http://a:1",), ("http://a:2",), is_learner=False),)
-HEAD = SnapshotHead(
+HEAD = SnapshotHeader(
     70,
     4,
     ConfState((1, 2), (1,), (5,)),
@@ -59,12 +59,12 @@ HEAD = SnapshotHead(
 
 def stream() -> list[tuple[str, bytes]]:
     """Return the calls of one snapshot, in order."""
-    calls = [("begin", encode_head(HEAD, with_notes=True))]
+    calls = [("begin", encode_header(HEAD, with_metadata=True))]
     for number, image in enumerate(IMAGES.values()):
         for at in range(0, len(image), CHUNK_BYTES):
             chunk = SnapshotChunk(70, 4, number, at, image[at : at + CHUNK_BYTES])
             calls.append(("chunk", encode_chunk(chunk)))
-    return [*calls, ("finish", encode_place(70, 4))]
+    return [*calls, ("finish", encode_int_pair(70, 4))]
 
 
 class InlineWorker:
@@ -72,20 +72,20 @@ class InlineWorker:
         return job()
 
 
-def new_sink(disk: SimulatedDisk) -> SnapshotSink:
+def new_sink(disk: SimulatedDisk) -> SnapshotReceiver:
     paths = DataDir.open(disk, "/d")
     databases: Any = SimpleNamespace(
         generation=1,
         directory=paths.generation_path,
         file_path=lambda generation, record: paths.database_path(generation, record.name),
-        base_path=lambda generation, record: paths.base_path(generation, record.name),
-        sums_file=lambda generation, record: SumsFile(
-            disk, paths.sums_path(generation, record.name)
+        base_path=lambda generation, record: paths.base_index_path(generation, record.name),
+        sums_file=lambda generation, record: ChecksumFile(
+            disk, paths.checksums_path(generation, record.name)
         ),
     )
     worker: Any = InlineWorker()
     clock: Any = SimpleNamespace(now_s=lambda: 0.0)
-    return SnapshotSink(
+    return SnapshotReceiver(
         partial_env(disk=disk, file_disk=disk, files=worker, clock=clock), databases
     )
 
@@ -97,7 +97,7 @@ def receive(calls: list[tuple[str, bytes]]) -> tuple[bool, dict[str, bytes]]:
     for method, payload in calls:
         asyncio.run(getattr(sink, method)(payload))
     incoming = sink._incoming
-    return incoming is not None and incoming.complete and incoming.head == HEAD, disk.files()
+    return incoming is not None and incoming.is_complete and incoming.header == HEAD, disk.files()
 
 
 def test_a_whole_stream_arrives_as_it_was_sent() -> None:
@@ -108,18 +108,18 @@ def test_a_whole_stream_arrives_as_it_was_sent() -> None:
 
 
 def test_members_of_older_versions_get_a_head_without_notes() -> None:
-    head = decode_head(encode_head(HEAD, with_notes=False))
-    assert [file.note for file in head.files] == [b""] * len(IMAGES)
-    assert [replace(file, note=b"note") for file in head.files] == list(HEAD.files)
+    head = decode_header(encode_header(HEAD, with_metadata=False))
+    assert [file.metadata for file in head.files] == [b""] * len(IMAGES)
+    assert [replace(file, metadata=b"note") for file in head.files] == list(HEAD.files)
 
 
 @pytest.mark.parametrize("damaged", range(len(stream())))
 def test_a_message_with_any_bit_changed_is_refused(damaged: int) -> None:
     method, payload = stream()[damaged]
     decode: Callable[[bytes], object] = {
-        "begin": decode_head,
+        "begin": decode_header,
         "chunk": decode_chunk,
-        "finish": decode_place,
+        "finish": decode_int_pair,
     }[method]
     for offset in range(len(payload)):
         for bit in range(8):
@@ -145,7 +145,7 @@ def test_the_same_call_again_goes_on_where_the_damaged_one_stopped(damaged: int)
 
     asyncio.run(play())
     assert sink._incoming is not None
-    assert sink._incoming.complete
+    assert sink._incoming.is_complete
 
 
 def test_an_image_that_differs_from_its_digest_is_refused_and_forgotten() -> None:
@@ -159,9 +159,9 @@ def test_an_image_that_differs_from_its_digest_is_refused_and_forgotten() -> Non
         for method, payload in calls[:3]:
             await getattr(sink, method)(payload)
         with pytest.raises(SnapshotDamaged, match="etcd"):
-            await sink.chunk(calls[3][1])
+            await sink.serve_chunk(calls[3][1])
         with pytest.raises(PeerFailed, match="no such snapshot"):
-            await sink.chunk(calls[4][1])
+            await sink.serve_chunk(calls[4][1])
 
     asyncio.run(play())
 
@@ -187,7 +187,7 @@ def test_a_newer_snapshot_is_refused_before_anything_is_written() -> None:
     sink = new_sink(disk)
     before = disk.files()
     with pytest.raises(NewerFormat, match="found=2, supported=1"):
-        asyncio.run(sink.begin(newer))
+        asyncio.run(sink.serve_begin(newer))
     assert disk.files() == before
 
 
@@ -212,7 +212,9 @@ def test_an_entry_of_a_newer_version_is_refused(whole: bytes) -> None:
 
 
 def test_a_part_of_a_transaction_is_read_as_it_was_written() -> None:
-    part = entries.PartEntry(6, 7, entries.FramesEntry(3, 2, 9, b"note", b"compressed pages"))
+    part = entries.TransactionPartEntry(
+        6, 7, entries.FramesEntry(3, 2, 9, b"note", b"compressed pages")
+    )
     assert entries.decode(PART) == part
 
 

@@ -56,7 +56,7 @@ def test_a_flipped_byte_in_the_staged_copy_makes_the_sender_stage_anew(tmp_path:
             lambda: behind.replica.applied_index == leader.replica.applied_index, "caught up"
         )
         assert damaged
-        assert leader.snapshots.sent == 1
+        assert leader.snapshots.sent_count == 1
         assert await get(behind, b"k59", serializable=True) is not None
         await assert_identical(cluster)
 

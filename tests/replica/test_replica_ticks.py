@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.replica.owned_tasks import OwnedTasks
-from dqlite_py.replica.ticks import Ticks
-from dqlite_py.seams import until_next
+from dqlite_py.replica.ticks import RaftTicker
+from dqlite_py.seams import delay_to_next_multiple
 from tests.kit.loop import SimClock, run_virtual
 
 
@@ -35,7 +35,7 @@ def test_a_tick_comes_with_the_heartbeat_and_without_one_when_it_is_due() -> Non
     async def scene() -> None:
         driver, late = Told(), []
         clock: Any = SimClock(asyncio.get_running_loop())
-        ticks = Ticks(driver, clock, 0.1, OwnedTasks(), late.append)  # type: ignore[arg-type]
+        ticks = RaftTicker(driver, clock, 0.1, OwnedTasks(), late.append)  # type: ignore[arg-type]
         running = asyncio.ensure_future(ticks.run())
         await asyncio.sleep(0.08)
         began_s = round(asyncio.get_running_loop().time(), 3)
@@ -61,7 +61,7 @@ def test_a_leader_ticks_when_all_else_is_done() -> None:
     async def scene() -> None:
         driver = Told()
         clock: Any = SimClock(asyncio.get_running_loop())
-        ticks = Ticks(driver, clock, 0.1, OwnedTasks(), lambda _: None)  # type: ignore[arg-type]
+        ticks = RaftTicker(driver, clock, 0.1, OwnedTasks(), lambda _: None)  # type: ignore[arg-type]
         await asyncio.sleep(1 - clock.now_s() % 1 + 0.04)
         began_s = asyncio.get_running_loop().time() // 1
         running = asyncio.ensure_future(ticks.run())
@@ -76,6 +76,6 @@ def test_a_leader_ticks_when_all_else_is_done() -> None:
 
 
 def test_what_is_done_now_and_then_falls_together() -> None:
-    assert until_next(10.25, 0.5) == 0.25
-    assert until_next(10.0, 0.5) == 0.5
-    assert until_next(10.4999, 0.5) == pytest.approx(0.5001)  # this one was early
+    assert delay_to_next_multiple(10.25, 0.5) == 0.25
+    assert delay_to_next_multiple(10.0, 0.5) == 0.5
+    assert delay_to_next_multiple(10.4999, 0.5) == pytest.approx(0.5001)  # this one was early

@@ -9,11 +9,15 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.peers.contract import SPOKEN
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS
 from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.peer_port import QUIET_S, STRANGERS_MAX, Strangers
-from dqlite_py.replica.reachability import Neighbours
+from dqlite_py.replica.peer_port import (
+    MAX_TRACKED_REJECTIONS,
+    REJECTION_LOG_QUIET_S,
+    RejectionLogLimiter,
+)
+from dqlite_py.replica.reachability import PeerView
 from tests.kit.replica_env import partial_env
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put
@@ -70,7 +74,9 @@ def test_why_a_member_waits_though_it_reaches_the_others(
         connected=lambda: frozenset((2,)),
         inbound_members=lambda: frozenset(inbound),
     )
-    wait = Neighbours(partial_env(history=around), around, around, around, SPOKEN).why_not_ready()
+    wait = PeerView(
+        partial_env(history=around), around, around, around, SUPPORTED_VERSIONS
+    ).why_not_ready()
     assert wait.reason == reason
     assert remedy in wait.remedy
 
@@ -79,10 +85,12 @@ def test_a_member_knows_what_the_others_run(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster).replica
         ids = {member.id for member in leader.members()}
-        await cluster.wait_for(lambda: not leader.members_before(SPOKEN.highest), "all are heard")
-        assert {one.id for one in leader.members_before(SPOKEN.highest + 1)} == ids - {
-            leader.member_id
-        }
+        await cluster.wait_for(
+            lambda: not leader.members_older_than(SUPPORTED_VERSIONS.highest), "all are heard"
+        )
+        assert {
+            one.id for one in leader.members_older_than(SUPPORTED_VERSIONS.highest + 1)
+        } == ids - {leader.member_id}
         versions = leader.sqlite_versions()
         assert versions.keys() == ids
         assert len(set(versions.values())) == 1
@@ -94,24 +102,28 @@ def test_a_member_counts_what_it_does(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         others = {member.replica.member_id for member in others_than(cluster, leader)}
-        figures = leader.replica.figures
+        figures = leader.replica.stats
         before_bytes = figures.log_bytes_written
         await put(leader, b"k", bytes(1000))
         assert figures.log_bytes_written > before_bytes
         assert figures.counters.damaged_pages == 0
-        assert (figures.reads_failed, figures.reads_slow, figures.reads_under_way) == (0, 0, 0)
-        assert figures.peers().keys() == figures.connected() == others
+        assert (
+            figures.timed_out_reads,
+            figures.retried_read_rounds,
+            figures.reads_in_progress,
+        ) == (0, 0, 0)
+        assert figures.peer_counters().keys() == figures.connected_peers() == others
 
     play(tmp_path, scene)
 
 
 def test_strangers_are_told_of_once_a_minute_and_remembered_in_bounds() -> None:
-    strangers = Strangers()
-    assert strangers.are_news("10.0.0.1", "another cluster", 0.0)
-    assert not strangers.are_news("10.0.0.1", "another cluster", 1.0)
-    assert strangers.are_news("10.0.0.1", "no secret", 1.0)
-    assert strangers.are_news("10.0.0.1", "another cluster", 2.0 + QUIET_S)
-    for number in range(2 * STRANGERS_MAX):
-        assert strangers.are_news(f"10.0.1.{number}", "no secret", 70.0)
-    assert len(strangers._last_s) == STRANGERS_MAX
-    assert not strangers.are_news(f"10.0.1.{number}", "no secret", 71.0)
+    strangers = RejectionLogLimiter()
+    assert strangers.should_log("10.0.0.1", "another cluster", 0.0)
+    assert not strangers.should_log("10.0.0.1", "another cluster", 1.0)
+    assert strangers.should_log("10.0.0.1", "no secret", 1.0)
+    assert strangers.should_log("10.0.0.1", "another cluster", 2.0 + REJECTION_LOG_QUIET_S)
+    for number in range(2 * MAX_TRACKED_REJECTIONS):
+        assert strangers.should_log(f"10.0.1.{number}", "no secret", 70.0)
+    assert len(strangers._last_s) == MAX_TRACKED_REJECTIONS
+    assert not strangers.should_log(f"10.0.1.{number}", "no secret", 71.0)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import LeaderChanged, NotLeader, StatementFailed, TransactionEnded
-from dqlite_py.replica.write_turns import Transaction
+from dqlite_py.replica.write_turns import InteractiveTransaction
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,
@@ -27,21 +27,21 @@ from tests.replica.test_replica_databases import MAKE, rows, write
 LIMIT_S = 2.0
 
 
-async def run(transaction: Transaction, statement: str) -> list[Any]:
+async def run(transaction: InteractiveTransaction, statement: str) -> list[Any]:
     return await transaction.run(lambda session: list(session.execute(statement)))
 
 
-async def commit(transaction: Transaction) -> Any:
+async def commit(transaction: InteractiveTransaction) -> Any:
     return await transaction.commit(lambda session: session.changes())
 
 
-async def begin(cluster: SimCluster) -> tuple[SimReplica, Transaction]:
+async def begin(cluster: SimCluster) -> tuple[SimReplica, InteractiveTransaction]:
     """Create a database with a table, and begin a transaction on it."""
     leader = leader_of(cluster)
-    if not leader.replica.databases.listed():
+    if not leader.replica.databases.list_databases():
         await leader.replica.databases.create("app")
         await write(leader, "app", MAKE)
-    return leader, await leader.replica.databases.hold("app", LIMIT_S)
+    return leader, await leader.replica.databases.begin_transaction("app", LIMIT_S)
 
 
 def test_others_write_before_and_after_but_never_within(tmp_path: Path) -> None:
@@ -79,8 +79,8 @@ def test_it_ends_when_its_time_is_over_and_somebody_waits(tmp_path: Path) -> Non
         began_s = loop.time()
         _, third = await begin(cluster)
         assert LIMIT_S - 0.1 < loop.time() - began_s < LIMIT_S + 0.5
-        assert second.over
-        third.abandon()
+        assert second.has_ended
+        third.roll_back()
         assert await rows(leader, "app") == ["waited"]
         await assert_identical(cluster)
 
@@ -93,7 +93,7 @@ def test_transactions_and_commands_take_turns(tmp_path: Path) -> None:
         order: list[str] = []
 
         async def transact(name: str) -> None:
-            transaction = await leader.replica.databases.hold("app", LIMIT_S)
+            transaction = await leader.replica.databases.begin_transaction("app", LIMIT_S)
             order.append(name)
             await run(transaction, "INSERT INTO t(b) VALUES(1)")
             await commit(transaction)
@@ -104,7 +104,7 @@ def test_transactions_and_commands_take_turns(tmp_path: Path) -> None:
 
         waiting = [asyncio.ensure_future(work) for work in (transact("a"), transact("b"), insert())]
         await asyncio.sleep(0.1)
-        first.abandon()
+        first.roll_back()
         await asyncio.gather(*waiting)
         assert order == ["command", "a", "b"]
         await assert_identical(cluster)
@@ -117,17 +117,19 @@ def test_who_gives_up_in_the_moment_of_its_turn_keeps_nobody_waiting(tmp_path: P
         leader, first = await begin(cluster)
         loop = asyncio.get_running_loop()
         for delay_s in (0.0, 0.0, 0.001, 0.002, 0.005):
-            waiting = asyncio.ensure_future(leader.replica.databases.hold("app", LIMIT_S))
+            waiting = asyncio.ensure_future(
+                leader.replica.databases.begin_transaction("app", LIMIT_S)
+            )
             await asyncio.sleep(0)
-            first.abandon()
+            first.roll_back()
             await asyncio.sleep(delay_s)
             if not waiting.cancel():  # it has come
-                waiting.result().abandon()
+                waiting.result().roll_back()
             began_s = loop.time()
             await write(leader, "app", "INSERT INTO t(b) VALUES(1)")
             assert loop.time() - began_s < 0.1
             _, first = await begin(cluster)
-        first.abandon()
+        first.roll_back()
 
     play(tmp_path, scene)
 
@@ -143,12 +145,14 @@ def test_it_is_lost_with_the_leadership(tmp_path: Path) -> None:
         )
         await write(new, "app", "INSERT INTO t(b) VALUES('kept')")
         assert isinstance(await committing, LeaderChanged)
-        holding = asyncio.ensure_future(outcome_of(old.replica.databases.hold("app", LIMIT_S)))
+        holding = asyncio.ensure_future(
+            outcome_of(old.replica.databases.begin_transaction("app", LIMIT_S))
+        )
         assert isinstance(await holding, NotLeader)
         cluster.network.heal()
         await assert_identical(cluster)
         assert await rows(old, "app") == ["kept"]
-        transaction = await new.replica.databases.hold("app", LIMIT_S)
+        transaction = await new.replica.databases.pin_committed("app", LIMIT_S)
         await run(transaction, "INSERT INTO t(b) VALUES('open')")
         await new.replica.transfer_leadership(old.number)
         with pytest.raises(TransactionEnded):
@@ -171,7 +175,7 @@ def test_checkpoints_and_snapshots_do_not_wait_for_it(tmp_path: Path) -> None:
         assert leader.trims > trims
         await away.start()
         await cluster.wait_for(lambda: away.snapshots_received, "a snapshot")
-        assert not transaction.over
+        assert not transaction.has_ended
         await commit(transaction)
         await write(leader, "app", "DELETE FROM t WHERE a > 1")
         await assert_identical(cluster)
@@ -203,10 +207,10 @@ def test_an_error_that_ends_it_frees_the_writer_at_once(tmp_path: Path) -> None:
         await run(transaction, "INSERT INTO t VALUES(1, 'x')")
         with pytest.raises(StatementFailed):
             await run(transaction, "INSERT INTO t VALUES(1, 'y')")
-        assert not transaction.over  # as in SQLite
+        assert not transaction.has_ended  # as in SQLite
         with pytest.raises(StatementFailed):
             await run(transaction, "INSERT OR ROLLBACK INTO t VALUES(1, 'z')")
-        assert transaction.over
+        assert transaction.has_ended
         assert await write(leader, "app", "SELECT count(*) FROM t") == [(0,)]
 
     play(tmp_path, scene)

@@ -26,7 +26,7 @@ from tests.replica.test_replica_deltas import deltas_in, with_deltas
 from tests.replica.test_replica_healing import damage
 
 # Nothing is checkpointed but where a test wants it.
-PATIENT = replace(SMALL_LIMITS, checkpoint_soft_bytes=1 << 21, checkpoint_entries=10_000)
+PATIENT = replace(SMALL_LIMITS, wal_soft_limit_bytes=1 << 21, checkpoint_interval_entries=10_000)
 
 
 async def cut_power(
@@ -207,8 +207,10 @@ def test_a_lone_server_misses_no_page_that_its_log_has_whole_later_on(
         assert len(deltas_in(leader)) > 0
         if is_cured:
             leadership = leader.parts.leadership
-            leadership._env = replace(leadership._env, limits=replace(PATIENT, deltas=False))
-            leadership.versions_changed()
+            leadership._env = replace(
+                leadership._env, limits=replace(PATIENT, use_page_deltas=False)
+            )
+            leadership.update_format_gates()
             await write(leader, "app", "UPDATE t SET b = 'third'")
         await leader.crash()
         damage(leader, "app")

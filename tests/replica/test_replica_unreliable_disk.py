@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedPage, DiskFailed
 from dqlite_py.raft import Message
-from dqlite_py.replica.snapshot_receiver import Incoming
+from dqlite_py.replica.snapshot_receiver import IncomingSnapshot
 from tests.kit.disk import failing_sync
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
@@ -34,16 +34,16 @@ def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: P
     async def scene(cluster: SimCluster) -> None:
         _, behind = await leave_one_behind(cluster)
         await behind.start()
-        take = behind.parts.sink.take
+        take = behind.parts.snapshot_receiver.take_for_install
 
-        def damage_and_take(message: Message) -> Incoming:
+        def damage_and_take(message: Message) -> IncomingSnapshot:
             path = f"{behind.path}/db/2/etcd.sqlite"
             page_size = cluster.limits.page_size
             for offset in range(page_size, len(behind.disk.read(path)), page_size):
                 behind.disk.flip(path, offset + 100)
             return take(message)
 
-        behind.parts.sink.take = damage_and_take  # type: ignore[method-assign]
+        behind.parts.snapshot_receiver.take_for_install = damage_and_take  # type: ignore[method-assign]
         error = await cluster.wait_for(lambda: behind.stopped_by, "the member to stop")
         assert isinstance(error, DamagedPage)
         await assert_identical(cluster)
@@ -54,7 +54,7 @@ def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: P
 def test_a_failed_sync_of_a_received_snapshot_stops_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dqlite_py.replica.file_copy.PACE_BYTES", 16 << 10)
+    monkeypatch.setattr("dqlite_py.replica.file_copy.SYNC_INTERVAL_BYTES", 16 << 10)
 
     async def scene(cluster: SimCluster) -> None:
         _, behind = await leave_one_behind(cluster)

@@ -12,7 +12,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put
 
-LIMITS = replace(SMALL_LIMITS, queue_commands_max=10, queue_bytes_max=4000, reads_waiting_max=10)
+LIMITS = replace(SMALL_LIMITS, max_queue_commands=10, max_queue_bytes=4000, max_waiting_reads=10)
 
 
 async def asked(requests: list[Any]) -> list[type[Any]]:

@@ -19,7 +19,7 @@ def test_a_crowd_of_readers_does_not_fill_the_writers_queue(tmp_path: Path) -> N
         await write(leader, "app", "INSERT INTO t(b) VALUES('x')")
         await settle_follower(cluster, member)
         hosted = hosted_by(member, "app")
-        assert hosted.db.dormant
+        assert hosted.db.is_dormant
         undo = slow_down(member, "app-writer", 0.5)
         reading = [asyncio.ensure_future(rows(member, "app")) for _ in range(100)]
         await asyncio.sleep(0.1)

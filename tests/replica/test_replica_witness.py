@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.errors import BadLeaderTransferee, DqliteError, NotLeader, StartRefused
 from dqlite_py.journal import DataDir
 from dqlite_py.replica.startup import joining_manifest
-from dqlite_py.replica.witness import TailLimits, WitnessCalls, open_log
+from dqlite_py.replica.witness import WitnessCallRouter, WitnessLogLimits, open_witness_log
 from tests.kit.disk import SimulatedDisk
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import CLUSTER_ID, SimCluster, SimReplica
@@ -28,7 +28,7 @@ def play_site(
     scene: Callable[[SimSite], Awaitable[None]],
     *,
     seed: int = 1,
-    tail: TailLimits | None = None,
+    tail: WitnessLogLimits | None = None,
 ) -> None:
     async def main() -> None:
         site = SimSite(seed, folder, tail=tail)
@@ -99,16 +99,20 @@ def test_witness_that_has_forgotten_says_so_and_waits_for_the_server_that_knows(
     async def scene(site: SimSite) -> None:
         leader, other = both(site)
         await put(leader, b"before")
-        await site.wait_for(lambda: site.witness.witness.tail.held_by_all(), "it has asked")
+        await site.wait_for(
+            lambda: site.witness.witness.retention.min_match_index(), "it has asked"
+        )
         await other.crash()
         for _ in range(6):
             await put_many(leader, "k", 30, size_bytes=1500)
             await asyncio.sleep(2)
         await put(leader, b"last", b"word")
         witness = site.witness.witness
-        await site.wait_for(lambda: not witness.covers_all, "it says so")
+        await site.wait_for(lambda: not witness.covers_servers, "it says so")
         assert "a server lacks more than this witness keeps" in dict(site.witness.log)
-        await site.wait_for(lambda: not leader.replica.status().witness_covers, "the leader knows")
+        await site.wait_for(
+            lambda: not leader.replica.status().witness_covers_servers, "the leader knows"
+        )
         await leader.crash()
         await other.start()
         await asyncio.sleep(30)
@@ -117,10 +121,12 @@ def test_witness_that_has_forgotten_says_so_and_waits_for_the_server_that_knows(
         await lead(site, leader)
         await site.settle()
         assert await get(other, b"last") == b"word"
-        await site.wait_for(lambda: witness.covers_all, "the site can lose a server again")
-        await site.wait_for(lambda: leader.replica.status().witness_covers, "the leader knows")
+        await site.wait_for(lambda: witness.covers_servers, "the site can lose a server again")
+        await site.wait_for(
+            lambda: leader.replica.status().witness_covers_servers, "the leader knows"
+        )
 
-    play_site(tmp_path, scene, tail=TailLimits(log_bytes=64 << 10))
+    play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=64 << 10))
 
 
 def test_witness_that_starts_while_a_server_is_away_says_that_it_does_not_know(
@@ -139,16 +145,18 @@ def test_witness_that_starts_while_a_server_is_away_says_that_it_does_not_know(
         await site.witness.start()
         await put(leader, b"k")
         witness = site.witness.witness
-        await site.wait_for(lambda: witness.tail.is_informed, "it has asked")
-        await site.wait_for(lambda: leader.replica.status().witness_covers is None, "it says so")
-        assert witness.covers_all is None
+        await site.wait_for(lambda: witness.retention.has_match_indexes, "it has asked")
+        await site.wait_for(
+            lambda: leader.replica.status().witness_covers_servers is None, "it says so"
+        )
+        assert witness.covers_servers is None
         told = [event for event, _ in site.witness.log]
         assert "a server has not told what it has: it may lack more than this witness keeps" in told
         assert "a server lacks more than this witness keeps" not in told
         await other.start()
-        await site.wait_for(lambda: leader.replica.status().witness_covers, "all is known")
+        await site.wait_for(lambda: leader.replica.status().witness_covers_servers, "all is known")
 
-    play_site(tmp_path, scene, tail=TailLimits(log_bytes=64 << 10))
+    play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=64 << 10))
 
 
 def test_witness_asks_what_a_server_has_that_comes_back(
@@ -159,7 +167,7 @@ def test_witness_asks_what_a_server_has_that_comes_back(
         await put(leader, b"k")
         await asyncio.sleep(20)
         heard: list[object] = []
-        monkeypatch.setattr(site.witness.witness.tail, "heard", heard.append)
+        monkeypatch.setattr(site.witness.witness.retention, "update_match_indexes", heard.append)
         await asyncio.sleep(20)
         assert not heard  # a log that does not grow costs nothing
         await other.crash()
@@ -179,14 +187,14 @@ def test_log_of_the_witness_is_cut_behind_what_both_servers_have(tmp_path: Path)
             await asyncio.sleep(2)
         witness = site.witness.witness
         assert witness.log_start > 100
-        assert witness.covers_all
+        assert witness.covers_servers
         await site.witness.crash()
         await site.witness.start()
         await put(leader, b"k")
         await site.settle()
         assert site.witness.witness.log_start == witness.log_start
 
-    play_site(tmp_path, scene, tail=TailLimits(log_bytes=256 << 10))
+    play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=256 << 10))
 
 
 def test_witness_that_was_away_for_long_begins_where_the_log_does(tmp_path: Path) -> None:
@@ -216,9 +224,11 @@ def test_witness_forgets_nothing_that_may_still_be_taken_back(tmp_path: Path) ->
         site.network.cut(leader.name, site.witness.name)
         undo = slow_down(leader, "raft-log", 1.0)
         writing = asyncio.ensure_future(put(leader, b"k", b"2"))
-        raw = leader.replica._parts.raw
+        raw = leader.replica._components.raft
         await site.wait_for(lambda: leader.match_of(other.number) > raw.commit, "only one has it")
-        held = dict(msgpack.unpackb(await leader.replica._parts.membership.serve_held(b"")))
+        held = dict(
+            msgpack.unpackb(await leader.replica._components.membership.serve_match_indexes(b""))
+        )
         assert held[other.number] == raw.commit
         undo()
         site.network.heal()
@@ -250,7 +260,7 @@ def test_witness_joins_and_is_removed_as_any_member(tmp_path: Path) -> None:
         await cluster.wait_for(lambda: cluster.leader, "a leader")
         leader = leader_of(cluster)
         await put_many(leader, "k", 30)
-        joiner = SimWitness(cluster, 3, TailLimits())
+        joiner = SimWitness(cluster, 3, WitnessLogLimits())
         added = await leader.replica.add_member(
             joiner.record.peer_urls, is_learner=True, name=joiner.name, is_witness=True
         )
@@ -299,17 +309,17 @@ def test_the_witness_keeps_what_the_disk_of_the_leader_lacks(tmp_path: Path) -> 
         await other.start()
         await site.settle()
 
-    play_site(tmp_path, scene, tail=TailLimits(log_bytes=200 << 10))
+    play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=200 << 10))
 
 
 def test_whatever_takes_a_server_is_refused_by_a_witness_as_by_who_does_not_lead() -> None:
     nobody: Any = None
     with pytest.raises(NotLeader):
-        WitnessCalls(nobody, nobody).serve("write", b"")
+        WitnessCallRouter(nobody, nobody).serve("write", b"")
 
 
 def test_a_witness_whose_folder_lacks_its_manifest_says_so() -> None:
     disk = SimulatedDisk(Random(0))
     around: Any = SimpleNamespace(disk=disk)
     with pytest.raises(StartRefused, match="/d has an identity but no manifest: it is damaged"):
-        asyncio.run(open_log(DataDir.open(disk, "/d"), around, around, around))
+        asyncio.run(open_witness_log(DataDir.open(disk, "/d"), around, around, around))

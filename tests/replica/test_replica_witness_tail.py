@@ -9,70 +9,70 @@ from dqlite_py.errors import NewerFormat
 from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.witness import Tail, TailLimits
+from dqlite_py.replica.witness import WitnessLogLimits, WitnessRetention
 
-LIMITS = TailLimits(log_bytes=3200, entries=50)  # a step is 100 bytes
+LIMITS = WitnessLogLimits(max_bytes=3200, max_entries=50)  # a step is 100 bytes
 SERVER = Member(1, "n1", ("http://a:1",), ("http://a:2",), False)
 WITNESS = Member(2, "w", ("http://b:1",), (), False, is_witness=True)
 
 
 def test_all_is_kept_until_the_servers_are_known() -> None:
-    tail = Tail(LIMITS)
-    assert tail.held_by_all() is None
-    assert tail.cut_at(40) == 0
+    tail = WitnessRetention(LIMITS)
+    assert tail.min_match_index() is None
+    assert tail.trim_index(40) == 0
 
 
 def test_what_every_server_has_goes() -> None:
-    tail = Tail(LIMITS)
-    tail.heard({1: 30, 2: 20})
-    assert tail.cut_at(40) == 20
+    tail = WitnessRetention(LIMITS)
+    tail.update_match_indexes({1: 30, 2: 20})
+    assert tail.trim_index(40) == 20
 
 
 def test_a_new_leader_that_knows_nothing_of_the_other_changes_nothing() -> None:
-    tail = Tail(LIMITS)
-    tail.heard({1: 30, 2: 20})
-    tail.heard({1: 0, 2: 35})
-    assert tail.held_by_all() == 30
-    tail.heard({2: 35})  # the first has been removed
-    assert tail.held_by_all() == 35
+    tail = WitnessRetention(LIMITS)
+    tail.update_match_indexes({1: 30, 2: 20})
+    tail.update_match_indexes({1: 0, 2: 35})
+    assert tail.min_match_index() == 30
+    tail.update_match_indexes({2: 35})  # the first has been removed
+    assert tail.min_match_index() == 35
 
 
 def test_what_nobody_has_told_is_neither_covered_nor_lacking() -> None:
-    tail = Tail(LIMITS)
-    assert tail.covers(10) is None
-    tail.heard({1: 30, 2: 0})  # by a new leader, after this witness has started
-    assert tail.covers(10) is None
-    assert tail.covers(0)  # nothing is forgotten
-    tail.heard({1: 30, 2: 9})
-    assert tail.covers(10) is False
-    assert tail.least_known() == 9
-    tail.heard({1: 30, 2: 30})
-    assert tail.covers(10)
+    tail = WitnessRetention(LIMITS)
+    assert tail.covers_servers(10) is None
+    tail.update_match_indexes({1: 30, 2: 0})  # by a new leader, after this witness has started
+    assert tail.covers_servers(10) is None
+    assert tail.covers_servers(0)  # nothing is forgotten
+    tail.update_match_indexes({1: 30, 2: 9})
+    assert tail.covers_servers(10) is False
+    assert tail.min_known_match_index() == 9
+    tail.update_match_indexes({1: 30, 2: 30})
+    assert tail.covers_servers(10)
 
 
 def test_server_with_an_older_copy_of_its_disk_has_less_than_before() -> None:
-    tail = Tail(LIMITS)
-    tail.heard({1: 30, 2: 30})
-    tail.heard({1: 20, 2: 20})  # the leader does not know yet that more is committed
-    assert tail.covers(25)
-    tail.heard({1: 31, 2: 20})
-    assert tail.covers(25) is False
+    tail = WitnessRetention(LIMITS)
+    tail.update_match_indexes({1: 30, 2: 30})
+    tail.update_match_indexes({1: 20, 2: 20})  # the leader does not know yet that more is committed
+    assert tail.covers_servers(25)
+    tail.update_match_indexes({1: 31, 2: 20})
+    assert tail.covers_servers(25) is False
 
 
 def test_too_many_entries_go_though_a_server_lacks_them() -> None:
-    tail = Tail(LIMITS)
-    tail.heard({1: 100, 2: 5})
-    assert tail.cut_at(100) == 50
+    tail = WitnessRetention(LIMITS)
+    tail.update_match_indexes({1: 100, 2: 5})
+    assert tail.trim_index(100) == 50
 
 
 def test_too_many_bytes_go_though_a_server_lacks_them() -> None:
-    tail = Tail(LIMITS)
-    tail.heard({1: 40, 2: 5})
-    assert tail.grown(0, 0)
-    assert not tail.grown(1, 99)
+    tail = WitnessRetention(LIMITS)
+    tail.update_match_indexes({1: 40, 2: 5})
+    assert tail.record_growth(0, 0)
+    assert not tail.record_growth(1, 99)
     for index in range(1, 41):
-        assert tail.grown(index, index * 100)
-    assert tail.cut_at(40) == 8  # 3,200 bytes are behind it
+        assert tail.record_growth(index, index * 100)
+    assert tail.trim_index(40) == 8  # 3,200 bytes are behind it
 
 
 def test_only_a_list_with_a_witness_is_of_the_newer_format() -> None:

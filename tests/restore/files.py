@@ -8,7 +8,7 @@ import struct
 from contextlib import closing
 from pathlib import Path
 
-from dqlite_py.sqltext import quoted
+from dqlite_py.sqltext import quote_identifier
 
 WORDS = ("apple", "Banana", "cherry", "Āb", "\uff5e", "\U0001f34c", "nul\0inside", "", "zebra ")
 
@@ -180,10 +180,10 @@ def random_file(rng: random.Random, path: Path, *, rows_max: int = 40) -> bytes:
                     [_value(rng) for _ in range(columns)] for _ in range(rng.randrange(rows_max))
                 ]
                 connection.executemany(
-                    f"INSERT OR IGNORE INTO {quoted(table)} VALUES ({marks})", rows
+                    f"INSERT OR IGNORE INTO {quote_identifier(table)} VALUES ({marks})", rows
                 )
                 if table not in ("clustered", "sorted_key"):
-                    connection.execute(f"DELETE FROM {quoted(table)} WHERE oid % 3 = 1")
+                    connection.execute(f"DELETE FROM {quote_identifier(table)} WHERE oid % 3 = 1")
             connection.execute("COMMIT")
         if rng.random() < 0.5:
             connection.execute("ANALYZE")
@@ -206,7 +206,7 @@ def observed(path: Path) -> dict[str, object]:
         for kind, name, _, sql, is_stored in schema:
             if kind == "table" and is_stored:
                 columns = "*" if "WITHOUT ROWID" in sql else "oid, *"
-                rows = connection.execute(f"SELECT {columns} FROM {quoted(name)}")
+                rows = connection.execute(f"SELECT {columns} FROM {quote_identifier(name)}")
                 found[f"rows of {name}"] = sorted(map(repr, rows))
     return found
 

@@ -17,10 +17,10 @@ CHUNK_BYTES = 32 << 10
 # Most restores are sent in parts and spill to the disk.
 LIMITS = replace(
     SMALL_LIMITS,
-    undivided_frames_bytes_max=32 << 10,
-    part_frames_bytes_max=16 << 10,
-    entry_frames_bytes_max=1 << 20,
-    transaction_frames_bytes_max=2 << 20,
+    multi_part_threshold_bytes=32 << 10,
+    max_part_frames_bytes=16 << 10,
+    max_entry_frames_bytes=1 << 20,
+    max_transaction_frames_bytes=2 << 20,
 )
 
 
@@ -46,7 +46,7 @@ def requests_for(content: bytes, **begin: Any) -> list[pb.RestoreRequest]:
 
 async def send(member: Any, requests: list[pb.RestoreRequest]) -> pb.RestoreResponse:
     """Send requests as the Restore route does, and return the last response."""
-    upload = member.sql.restores.upload()
+    upload = member.sql.restores.create_proxy()
     try:
         for request in requests:
             response = await upload.step(request, None)

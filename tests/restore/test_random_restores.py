@@ -12,8 +12,8 @@ import pytest
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused, ServerStopped, StatementFailed
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.page_checks import damage_of
-from dqlite_py.sql.restore import IDLE_S
+from dqlite_py.replica.page_checks import find_btree_damage
+from dqlite_py.sql.restore import UPLOAD_IDLE_TIMEOUT_S
 from tests.kit.sim_scenes import isolate, leader_of, others_than
 from tests.kit.sql_cluster import NAME, Talk, answer_to, execute, query, statement
 from tests.restore.files import connect, observed, problems, random_file
@@ -123,7 +123,7 @@ def test_a_restore_under_faults_is_exact_and_atomic(seed: int, tmp_path: Path) -
             before = observed(await saved(leader_of(cluster), tmp_path / "later.db"))
             assert before["rows of later"] == ["(1, 1)"], "a repeated restore took effect twice"
         if temporary_files(cluster):
-            await asyncio.sleep(IDLE_S + 1)
+            await asyncio.sleep(UPLOAD_IDLE_TIMEOUT_S + 1)
         assert temporary_files(cluster) == []
 
     play_restore(tmp_path, scene, seed=seed)
@@ -227,7 +227,7 @@ def test_a_damaged_virtual_table_fails_statements_but_no_member(seed: int, tmp_p
                 continue
             await member.replica.check_databases()
             with suppress(StatementFailed):
-                assert (await member.replica.databases.read(NAME, damage_of))[0] == ""
+                assert (await member.replica.databases.read(NAME, find_btree_damage))[0] == ""
             search = f"SELECT * FROM v WHERE {condition}"
             await answer_to(member, pb.QueryRequest(database=NAME, statement=statement(search)))
             for sql in (f"INSERT INTO v VALUES ({row})", "DELETE FROM v", "DROP TABLE v"):

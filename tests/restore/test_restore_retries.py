@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 import dqlite_py
-from dqlite_py.client.restore import ATTEMPTS_MAX
+from dqlite_py.client.restore import MAX_ATTEMPTS
 from tests.kit.fake_sql import FakeSql
 from tests.restore.files import file_of
 
 
-@pytest.mark.parametrize("lost_responses", [ATTEMPTS_MAX - 1, ATTEMPTS_MAX])
+@pytest.mark.parametrize("lost_responses", [MAX_ATTEMPTS - 1, MAX_ATTEMPTS])
 def test_a_restore_is_repeated_and_then_reported_as_unknown(
     lost_responses: int, tmp_path: Path
 ) -> None:
@@ -22,10 +22,10 @@ def test_a_restore_is_repeated_and_then_reported_as_unknown(
     with FakeSql() as service, closing(dqlite_py.connect(service.url())) as connection:
         for _ in range(lost_responses):
             service.fail_next("Restore", done=True)
-        if lost_responses < ATTEMPTS_MAX:
+        if lost_responses < MAX_ATTEMPTS:
             connection.restore(path)
         else:
             with pytest.raises(dqlite_py.client.OutcomeUnknown):
                 connection.restore(path)
-        assert service.calls.count("Restore") == ATTEMPTS_MAX
+        assert service.calls.count("Restore") == MAX_ATTEMPTS
         assert connection.execute("SELECT a FROM t").fetchall() == [(1,)]

@@ -13,8 +13,8 @@ import pytest
 from dqlite_py.errors import DatabaseNotFound, NoLeader, TooManyRequests
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.space import SMALLEST_FLOORS
-from dqlite_py.sql.restore import IDLE_S, UPLOADS_MAX
-from dqlite_py.sqlite.restore import PREPARED, UPLOAD, Image
+from dqlite_py.sql.restore import MAX_UPLOADS, UPLOAD_IDLE_TIMEOUT_S
+from dqlite_py.sqlite.restore import PREPARED_FILE, UPLOAD_FILE, RestoreImage
 from dqlite_py.sqlite.statements import StatementError
 from tests.kit.disk import SimulatedDisk
 from tests.kit.scratch import DIRECTORY, scratch_files
@@ -45,11 +45,11 @@ def of_size(path: Path, size_bytes: int) -> bytes:
 def prepared(content: bytes) -> apsw.Connection:
     """Return a connection to the database that the leader prepares from an uploaded file."""
     files = scratch_files()
-    files.create(UPLOAD).pwrite(content, 0)
-    image = Image(files, is_over=bool)
+    files.create(UPLOAD_FILE).pwrite(content, 0)
+    image = RestoreImage(files, is_over=bool)
     image.prepare(4096)
     connection = apsw.Connection(":memory:")
-    connection.deserialize("main", b"".join(image.pages(1 << 20)))
+    connection.deserialize("main", b"".join(image.read_chunks(1 << 20)))
     return connection
 
 
@@ -177,7 +177,7 @@ def test_concurrent_readers_see_the_old_or_the_new_database(tmp_path: Path) -> N
 # --- limits ---------------------------------------------------------------------------------------
 def test_a_file_may_be_larger_than_any_transaction(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
-        size_bytes = LIMITS.transaction_frames_bytes_max + 100_000
+        size_bytes = LIMITS.max_transaction_frames_bytes + 100_000
         await restored(leader_of(cluster), of_size(tmp_path / "file.db", size_bytes))
         await assert_identical(cluster)
         assert (await query(cluster.members[0], "SELECT length(a) FROM t"))[0] == [size_bytes]
@@ -254,15 +254,15 @@ def test_abandoned_uploads_are_bounded_and_expire(tmp_path: Path) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
         begin, data, _ = requests_for(file_of(tmp_path / "file.db", SMALL))
-        uploads = [follower.sql.restores.upload() for _ in range(UPLOADS_MAX)]
+        uploads = [follower.sql.restores.create_proxy() for _ in range(MAX_UPLOADS)]
         for upload in uploads:
             await upload.step(begin, None)
         with pytest.raises(TooManyRequests):
             await send(leader, [begin])
         await uploads[0].abort()
         await asyncio.sleep(1)
-        assert len(temporary_files(cluster)) == UPLOADS_MAX - 1
-        await asyncio.sleep(IDLE_S)
+        assert len(temporary_files(cluster)) == MAX_UPLOADS - 1
+        await asyncio.sleep(UPLOAD_IDLE_TIMEOUT_S)
         assert temporary_files(cluster) == []
         with pytest.raises(NoLeader):
             await uploads[1].step(data, None)
@@ -353,11 +353,11 @@ def test_a_zeroed_record_is_refused(tmp_path: Path) -> None:
 def test_a_temporary_file_that_the_disk_damages_is_not_replicated(tmp_path: Path) -> None:
     disk = SimulatedDisk(Random(0))
     files = scratch_files(disk)
-    files.create(UPLOAD).pwrite(of_size(tmp_path / "file.db", 20_000), 0)
-    image = Image(files, is_over=bool)
-    disk.flip(f"{DIRECTORY}/{PREPARED}", image.prepare(4096) - 3000)
+    files.create(UPLOAD_FILE).pwrite(of_size(tmp_path / "file.db", 20_000), 0)
+    image = RestoreImage(files, is_over=bool)
+    disk.flip(f"{DIRECTORY}/{PREPARED_FILE}", image.prepare(4096) - 3000)
     with pytest.raises(StatementError, match="checksums"):
-        list(image.pages(1 << 20))
+        list(image.read_chunks(1 << 20))
 
 
 def test_an_index_that_another_sqlite_version_filled_differently_is_rebuilt(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ import tracemalloc
 
 import pytest
 
-from dqlite_py.api.rqlite_json import statements
-from dqlite_py.api.rqlite_steps import Nesting
-from dqlite_py.http.grpc.service import Refused
-from dqlite_py.transaction_control import Control
+from dqlite_py.api.rqlite_json import parse_statements
+from dqlite_py.api.rqlite_steps import TransactionNesting
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.transaction_control import TransactionControl
 from tests.rqlite.asking import ask
 
 
@@ -18,8 +18,8 @@ def test_high_parameter_numbers_take_no_memory() -> None:
     body = json.dumps([["SELECT ?32766;" * 300, 1, {"a": 2}]]).encode()
     tracemalloc.start()
     try:
-        with pytest.raises(Refused, match="9829800 placeholders"):
-            statements(body)
+        with pytest.raises(GrpcError, match="9829800 placeholders"):
+            parse_statements(body)
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
@@ -38,13 +38,15 @@ def test_a_missing_savepoint_is_not_compared_with_each_open_one(
             comparisons += 1
             return super().__eq__(other)
 
-    monkeypatch.setattr(Control, "key", property(lambda control: Key(control.savepoint)))
-    nesting = Nesting()
+    monkeypatch.setattr(
+        TransactionControl, "savepoint_key", property(lambda control: Key(control.savepoint))
+    )
+    nesting = TransactionNesting()
     for number in range(1000):
-        assert nesting.apply(Control("SAVEPOINT", f"s{number}")) is None
-        assert nesting.apply(Control("RELEASE", "missing")) is not None
-    assert nesting.apply(Control("RELEASE", "s0")) is None
-    assert nesting.apply(Control("ROLLBACK TO", "s0")) is not None
+        assert nesting.apply(TransactionControl("SAVEPOINT", f"s{number}")) is None
+        assert nesting.apply(TransactionControl("RELEASE", "missing")) is not None
+    assert nesting.apply(TransactionControl("RELEASE", "s0")) is None
+    assert nesting.apply(TransactionControl("ROLLBACK TO", "s0")) is not None
     assert 0 < comparisons < 10_000
 
 

@@ -10,9 +10,15 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.rqlite_json import LISTED_BYTES, RowsWriter, Writer, statements, with_lists
-from dqlite_py.api.rqlite_options import Options
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.api.rqlite_json import (
+    BLOB_ARRAY_CHUNK_BYTES,
+    JsonWriter,
+    RowsWriter,
+    expand_blob_arrays,
+    parse_statements,
+)
+from dqlite_py.api.rqlite_options import UrlOptions
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 
 COLUMNS = [pb.Column(name="id", declared_type="INTEGER"), pb.Column(name="x")]
@@ -21,14 +27,14 @@ COLUMNS = [pb.Column(name="id", declared_type="INTEGER"), pb.Column(name="x")]
 def written(
     rows: list[Any], columns: list[pb.Column], *, pretty: bool = False, **how: bool
 ) -> tuple[Any, str]:
-    writer = Writer(pretty=pretty, blob_array=how.get("blob_array", False))
+    writer = JsonWriter(pretty=pretty, blob_array=how.get("blob_array", False))
     result = RowsWriter(writer, columns, associative=how.get("associative", False))
-    text = b"".join(result.rows([row]) for row in rows) + result.end({"time": 0.5})
+    text = b"".join(result.encode_rows([row]) for row in rows) + result.encode_end({"time": 0.5})
     return json.loads(text), text.decode()
 
 
 def values(*said: Any) -> list[Any]:
-    (statement,) = statements(json.dumps([["SELECT 1", *said]]).encode())
+    (statement,) = parse_statements(json.dumps([["SELECT 1", *said]]).encode())
     (run,) = statement.parameters
     kinds = [(one, one.WhichOneof("kind")) for one in run.positional]
     return [None if kind is None else getattr(one, kind) for one, kind in kinds]
@@ -39,13 +45,13 @@ def test_parameter_values_keep_their_types() -> None:
     said = [None, 1, least, most, 1.0, "é", [0, 255]]
     assert values(*said) == [None, 1, least, most, 1.0, "é", b"\0\xff"]
     assert values(True, most + 1) == [1, float(most + 1)]
-    (statement,) = statements(b' [["SELECT ?, ?", 1e999, -9223372036854775809]]\n')
+    (statement,) = parse_statements(b' [["SELECT ?, ?", 1e999, -9223372036854775809]]\n')
     assert [one.real for one in statement.parameters[0].positional] == [1e999, float(least)]
     assert isinstance(values(1.0)[0], float)
 
 
 def test_a_statement_may_have_named_parameters() -> None:
-    (one,) = statements(b'[["SELECT :a, $b", {"a": 1, "$b": null}]]')
+    (one,) = parse_statements(b'[["SELECT :a, $b", {"a": 1, "$b": null}]]')
     named = one.parameters[0].named
     assert {name: value.WhichOneof("kind") for name, value in named.items()} == {
         "a": "integer",
@@ -63,7 +69,7 @@ def test_a_statement_may_have_named_parameters() -> None:
 )
 def test_a_blob_literal_among_the_values_is_a_blob(text: str, value: str | bytes) -> None:
     assert values(text) == [value]
-    (named,) = statements(json.dumps([["SELECT :v", {"v": text}]]).encode())
+    (named,) = parse_statements(json.dumps([["SELECT :v", {"v": text}]]).encode())
     assert named.parameters[0].named["v"].WhichOneof("kind") == (
         "blob" if isinstance(value, bytes) else "text"
     )
@@ -71,7 +77,7 @@ def test_a_blob_literal_among_the_values_is_a_blob(text: str, value: str | bytes
 
 def test_a_body_of_sql_is_a_script() -> None:
     body = b"CREATE TABLE t(a); -- one\nINSERT INTO t VALUES(';');"
-    found = [one.sql for one in statements(body)]
+    found = [one.sql for one in parse_statements(body)]
     assert found == ["CREATE TABLE t(a);", "-- one\nINSERT INTO t VALUES(';');"]
 
 
@@ -85,14 +91,14 @@ def test_a_body_of_sql_is_a_script() -> None:
     ],
 )
 def test_an_invalid_body_is_refused_in_one_line(body: bytes) -> None:
-    with pytest.raises(Refused) as refused:
-        statements(body)
+    with pytest.raises(GrpcError) as refused:
+        parse_statements(body)
     assert "\n" not in refused.value.text
 
 
 def test_values_in_a_nested_list_are_refused_with_a_hint() -> None:
-    with pytest.raises(Refused, match="beside the statement"):
-        statements(b'[["INSERT INTO t VALUES (?, ?)", ["lamp", 3]]]')
+    with pytest.raises(GrpcError, match="beside the statement"):
+        parse_statements(b'[["INSERT INTO t VALUES (?, ?)", ["lamp", 3]]]')
 
 
 def test_results_have_rqlites_form() -> None:
@@ -122,17 +128,17 @@ def test_pretty_is_the_same_in_more_lines(rows: list[Any], associative: bool) ->
     assert same == plain
     assert "\n" not in line
     # The result is nested two levels deep in a response.
-    wanted = json.dumps(plain, indent=4).replace("\n", "\n" + "    " * RowsWriter.DEPTH)
+    wanted = json.dumps(plain, indent=4).replace("\n", "\n" + "    " * RowsWriter.RESULT_DEPTH)
     assert lines == wanted
 
 
 @pytest.mark.parametrize("pretty", [False, True])
 def test_long_byte_arrays_are_written_in_chunks(pretty: bool) -> None:
     blobs = [bytes(range(256)) * times for times in (1, 64, 65, 500)]
-    result = RowsWriter(Writer(pretty=pretty, blob_array=True), COLUMNS, associative=False)
-    text = result.rows([[1, blob] for blob in blobs]) + result.end({})
-    pieces = list(with_lists(text))
-    assert max(map(len, pieces[1:])) <= 4 * LISTED_BYTES
+    result = RowsWriter(JsonWriter(pretty=pretty, blob_array=True), COLUMNS, associative=False)
+    text = result.encode_rows([[1, blob] for blob in blobs]) + result.encode_end({})
+    pieces = list(expand_blob_arrays(text))
+    assert max(map(len, pieces[1:])) <= 4 * BLOB_ARRAY_CHUNK_BYTES
     found = json.loads(b"".join(pieces))["values"]
     assert [bytes(numbers) for _, numbers in found] == blobs
     assert text.count(b"\n") < 100  # a line per byte would block the event loop
@@ -215,16 +221,16 @@ def test_a_statement_takes_little_more_memory_than_its_text() -> None:
 
 
 def test_durations_use_the_syntax_of_go() -> None:
-    options = Options.of("timeout=1m30.5s&db_timeout=500ms&level=none&freshness=1ns")
-    assert (options.timeout_s, options.work_ms) == (90.5, 500)
-    assert (options.consistency, options.staleness_ms) == (pb.BOUNDED, 1)
+    options = UrlOptions.parse("timeout=1m30.5s&db_timeout=500ms&level=none&freshness=1ns")
+    assert (options.timeout_s, options.db_timeout_ms) == (90.5, 500)
+    assert (options.consistency, options.max_staleness_ms) == (pb.BOUNDED, 1)
     for bad in ("1", "s", "1d", "-1s", ""):
-        with pytest.raises(Refused, match="a duration"):
-            Options.of(f"timeout={bad}")
-    assert Options.of(f"db_timeout={'9' * 400}s").work_ms == (1 << 32) - 1
+        with pytest.raises(GrpcError, match="a duration"):
+            UrlOptions.parse(f"timeout={bad}")
+    assert UrlOptions.parse(f"db_timeout={'9' * 400}s").db_timeout_ms == (1 << 32) - 1
 
 
 @pytest.mark.parametrize("level", ["", "weak", "strong", "linearizable", "auto", "other"])
 def test_every_level_but_none_sees_what_was_acknowledged(level: str) -> None:
-    assert Options.of(f"level={level}&freshness=1s").consistency == pb.LINEARIZABLE
-    assert Options.of("level=none").consistency == pb.LOCAL
+    assert UrlOptions.parse(f"level={level}&freshness=1s").consistency == pb.LINEARIZABLE
+    assert UrlOptions.parse("level=none").consistency == pb.LOCAL

@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from dqlite_py.api.rqlite_answer import UNKNOWN
-from dqlite_py.api.rqlite_scripts import LEFT_OPEN
+from dqlite_py.api.rqlite_answer import OUTCOME_UNKNOWN_MESSAGE
+from dqlite_py.api.rqlite_scripts import LEFT_OPEN_MESSAGE
 from tests.kit.processes import Cluster, eventually
 from tests.rqlite.asking import Answer, ask
 
@@ -120,7 +120,7 @@ class Model:
             connection.execute("COMMIT")
             self.commits.append((0, connection.serialize()))
         elif self._first_open is not None:
-            self._replace_successes({"error": LEFT_OPEN})
+            self._replace_successes({"error": LEFT_OPEN_MESSAGE})
 
     def _run_string(self, number: int, string: list[Statement], *, atomic: bool) -> dict[str, Any]:
         if self._begin_failed:
@@ -195,7 +195,7 @@ def allowed_images(model: Model, response: Answer) -> list[bytes]:
             assert {name: result.get(name) for name in expected} == expected
     if not faults:
         return [model.commits[-1][1]]
-    unknown = [at for at in faults if results[at]["error"].startswith(UNKNOWN)]
+    unknown = [at for at in faults if results[at]["error"].startswith(OUTCOME_UNKNOWN_MESSAGE)]
     before = [image for at, image in model.commits if at < first_fault]
     return [before[-1], *(image for at, image in model.commits if at in {first_fault, *unknown})]
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dqlite_py import sqltext
-from dqlite_py.api.rqlite_answer import NOT_RUN
+from dqlite_py.api.rqlite_answer import NOT_RUN_MESSAGE
 from jepsen.nodes import released
 from tests.kit.processes import Cluster
 from tests.kit.released import released_server, runs_as
@@ -90,7 +90,7 @@ def test_nothing_runs_after_a_commit_that_failed(send: Send) -> None:
     body = ["BEGIN", "INSERT INTO child VALUES (9)", "COMMIT", "DELETE FROM t"]
     errors = [one["error"] for one in send("execute", body, "foreign_keys").results]
     assert ["FOREIGN KEY" in error for error in errors] == [True, True, True, False]
-    assert errors[3].startswith(NOT_RUN)
+    assert errors[3].startswith(NOT_RUN_MESSAGE)
     atomic = ["DELETE FROM t WHERE a = 1", "SELECT 1; INSERT INTO child VALUES (9)"]
     assert failed(send("execute", atomic, "foreign_keys&transaction")) == [False, True]
     assert column(send) == [1, 2, 3]

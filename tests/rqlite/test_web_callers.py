@@ -7,9 +7,9 @@ import base64
 
 import pytest
 
-from dqlite_py.api.web_callers import WebCallers
+from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.auth.refusals import WrongPassword
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_auth import SingleAuth
@@ -21,8 +21,8 @@ def basic(credentials: str) -> WebRequest:
     return request("/db/query", headers={"authorization": f"Basic {said}"})
 
 
-def token(site: SingleAuth, callers: WebCallers, asked: WebRequest) -> str:
-    return str(site.run(callers.call(asked)).metadata.get("authorization", ""))
+def token(site: SingleAuth, callers: HttpAuthenticator, asked: WebRequest) -> str:
+    return str(site.run(callers.make_call(asked)).metadata.get("authorization", ""))
 
 
 @pytest.fixture
@@ -33,23 +33,23 @@ def site() -> SingleAuth:
 
 
 def test_a_password_is_verified_only_once(site: SingleAuth) -> None:
-    callers, alice = WebCallers(site.auth, ()), basic("alice:wonder")
+    callers, alice = HttpAuthenticator(site.auth, ()), basic("alice:wonder")
 
     async def many() -> set[object]:
-        calls = await asyncio.gather(*(callers.call(alice) for _ in range(5)))
+        calls = await asyncio.gather(*(callers.make_call(alice) for _ in range(5)))
         return {call.metadata["authorization"] for call in calls}
 
     (first,) = site.run(many())
     assert site.caller_of(str(first)).name == "alice"
     assert token(site, callers, alice) == first
     assert token(site, callers, basic("root:secret")) != first
-    assert callers.forget(alice)
-    assert not callers.forget(alice)
+    assert callers.invalidate_login(alice)
+    assert not callers.invalidate_login(alice)
     assert token(site, callers, alice) != first
 
 
 def test_a_password_change_invalidates_the_cached_login(site: SingleAuth) -> None:
-    callers, alice = WebCallers(site.auth, ()), basic("alice:wonder")
+    callers, alice = HttpAuthenticator(site.auth, ()), basic("alice:wonder")
     token(site, callers, alice)
     site.change(rpc.AuthUserChangePasswordRequest(name="alice", password="other"), site.root)
     for _ in range(2):
@@ -59,7 +59,7 @@ def test_a_password_change_invalidates_the_cached_login(site: SingleAuth) -> Non
 
 
 def test_a_password_is_ignored_while_authentication_is_off(site: SingleAuth) -> None:
-    callers = WebCallers(site.auth, ())
+    callers = HttpAuthenticator(site.auth, ())
     site.change(rpc.AuthDisableRequest(), site.root)
     assert token(site, callers, basic("alice:wrong")) == ""
 
@@ -68,10 +68,10 @@ def test_a_password_is_ignored_while_authentication_is_off(site: SingleAuth) -> 
 def test_malformed_credentials_are_refused(site: SingleAuth, said: str) -> None:
     asked = request("/db/query", headers={"authorization": said})
     if said == "Basic":  # treated as a token, which is invalid
-        assert token(site, WebCallers(site.auth, ()), asked) == said
+        assert token(site, HttpAuthenticator(site.auth, ()), asked) == said
         return
-    with pytest.raises(Refused, match="NAME:PASSWORD"):
-        token(site, WebCallers(site.auth, ()), asked)
+    with pytest.raises(GrpcError, match="NAME:PASSWORD"):
+        token(site, HttpAuthenticator(site.auth, ()), asked)
 
 
 @pytest.mark.parametrize(
@@ -93,28 +93,28 @@ def test_malformed_credentials_are_refused(site: SingleAuth, said: str) -> None:
 def test_an_origin_is_accepted_only_if_it_is_this_server_or_allowed(
     site: SingleAuth, origin: str, host: str, may_ask: bool
 ) -> None:
-    callers = WebCallers(site.auth, ("*", "http://site.example"), ("db.example", "*"))
+    callers = HttpAuthenticator(site.auth, ("*", "http://site.example"), ("db.example", "*"))
     asked = request("/db/execute", method="POST", headers={"origin": origin, "host": host})
     if may_ask:
-        callers.refuse_foreign(asked)
+        callers.reject_cross_origin(asked)
         return
     setting = "--host-whitelist" if origin == f"http://{host}" else "--cors"
-    with pytest.raises(Refused, match=setting):
-        callers.refuse_foreign(asked)
+    with pytest.raises(GrpcError, match=setting):
+        callers.reject_cross_origin(asked)
 
 
 @pytest.mark.parametrize("host", ["other.example:2379", "other.example", "[", ""])
 def test_a_browser_cannot_read_under_a_host_name_that_others_may_own(
     site: SingleAuth, host: str
 ) -> None:
-    callers = WebCallers(site.auth, ("*", "http://site.example:81"), ("db.example", "*"))
+    callers = HttpAuthenticator(site.auth, ("*", "http://site.example:81"), ("db.example", "*"))
 
     def ask(host: str, **headers: str) -> None:
         said = {name.replace("_", "-"): value for name, value in headers.items()}
         asked = request("/db/query", method="GET", headers={"host": host, **said})
-        callers.refuse_foreign(asked)
+        callers.reject_cross_origin(asked)
 
-    with pytest.raises(Refused, match="--host-whitelist"):
+    with pytest.raises(GrpcError, match="--host-whitelist"):
         ask(host, accept_language="en")
     ask(host)  # not a browser
     ask(host, accept_language="*", sec_fetch_mode="cors")  # Node.js

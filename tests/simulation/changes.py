@@ -80,4 +80,4 @@ class MembershipChanges:
             steps.append(ConfChangeSingle(ConfChangeKind.ADD_NODE, promoted))
         change = ConfChangeV2(ConfChangeTransition.JOINT_IMPLICIT, tuple(steps))
         leader.raw.propose_conf_change(change)
-        leader.driver.kick()
+        leader.driver.schedule_outputs()

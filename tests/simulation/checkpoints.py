@@ -59,8 +59,8 @@ class Member(SimReplica):
     installed = 0  # snapshots, in all lives
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        healer, installer = self.parts.healer, self.parts.installer
-        found, install = healer.found, installer.install
+        healer, installer = self.parts.repairer, self.parts.installer
+        found, install = healer.try_repair, installer.install
 
         def judged(error: Any) -> bool:
             if not self.rots:
@@ -71,7 +71,7 @@ class Member(SimReplica):
             await install(message)
             self.installed += 1
 
-        healer.found = judged  # type: ignore[method-assign]
+        healer.try_repair = judged  # type: ignore[method-assign]
         installer.install = counted  # type: ignore[method-assign]
         return super().services()
 
@@ -125,9 +125,9 @@ class Checkpoints(Churn):
         await self._cluster.settle()  # one may have lost power at the last moment
         for member in self._members():
             if member.rots:  # else the comparison may be the first to read a page
-                await member.parts.page_checks.round()
+                await member.parts.scrubber.scrub_all()
                 await self._cluster.wait_for(
-                    lambda member=member: not any(one.damage.pages for one in member.hosted),
+                    lambda member=member: not any(one.damage.page_numbers for one in member.hosted),
                     "whole files",
                 )
 
@@ -348,7 +348,9 @@ class Checkpoints(Churn):
             await victim.crash()
             await self._start(victim)
             with suppress(PowerCut):
-                saved = any(next(one.undo.images(one.base), None) for one in victim.hosted)
+                saved = any(
+                    next(one.undo_file.saved_pages(one.base_index), None) for one in victim.hosted
+                )
                 self.did["pages put back"] += saved
             if victim.disk.cut_power_at is None:
                 return
@@ -373,12 +375,12 @@ def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
     limits = replace(
         TIGHT_LIMITS,
         apply_delay_s=0.002,
-        checkpoint_entries=rng.choice((7, 60, 1000, 1000)),
+        checkpoint_interval_entries=rng.choice((7, 60, 1000, 1000)),
         catch_up_entries=rng.choice((0, 0, 100)),
-        undivided_frames_bytes_max=rng.choice((6 * KIB, 48 << 20)),
-        part_frames_bytes_max=4 * KIB,
+        multi_part_threshold_bytes=rng.choice((6 * KIB, 48 << 20)),
+        max_part_frames_bytes=4 * KIB,
         page_size=rng.choice((512, 1024, 4096)),
-        deltas_after_s=0.0,  # also when the log has none any more
+        downgrade_window_s=0.0,  # also when the log has none any more
     )
 
     async def main() -> Counter[str]:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica.entries import Stamp, stamp_of
+from dqlite_py.replica.entries import CommitStamp, stamp_of
 from tests.simulation.consensus import require
 from tests.simulation.coverage import Coverage
 
@@ -31,7 +31,7 @@ class StampChecker:
         self._coverage = coverage
         self._proposed_s: dict[tuple[int, int], float] = {}  # by term and index
         self._index = 0
-        self._last = Stamp(0.0, True, False)
+        self._last = CommitStamp(0.0, True, False)
 
     def proposed(self, term: int, index: int, unix_s: float) -> None:
         """Record a proposal that was made while at most a minority of the clocks was wrong."""
@@ -48,9 +48,12 @@ class StampChecker:
                 self._check(entry, stamp)
                 self._last = stamp
 
-    def _check(self, entry: Entry, stamp: Stamp) -> None:
+    def _check(self, entry: Entry, stamp: CommitStamp) -> None:
         context = f"entry {entry.index} has {stamp} after {self._last}"
-        require(stamp.is_stepped or stamp.unix_s >= self._last.unix_s, f"time went back: {context}")
+        require(
+            stamp.follows_clock_step or stamp.unix_s >= self._last.unix_s,
+            f"time went back: {context}",
+        )
         if not stamp.is_reliable:
             self._coverage.hit("unreliable stamps")
             require(stamp.unix_s == self._last.unix_s, f"an unreliable stamp moved: {context}")

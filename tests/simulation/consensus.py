@@ -17,7 +17,7 @@ from dqlite_py.raft import (
     decode_conf_change,
 )
 from dqlite_py.replica import entries as codec
-from dqlite_py.replica.entries import FramesEntry, PartEntry
+from dqlite_py.replica.entries import FramesEntry, TransactionPartEntry
 from tests.simulation.coverage import Coverage
 
 _LEADERS_OWN = frozenset({MessageKind.APP, MessageKind.HEARTBEAT, MessageKind.SNAP})
@@ -197,15 +197,15 @@ class Consensus:
         if isinstance(change, ConfChangeV2) and change.enters_joint:
             self.coverage.hit("joint changes")
 
-    def _part_committed(self, content: codec.Content | None) -> None:
+    def _part_committed(self, content: codec.EntryContent | None) -> None:
         open_ones = self._unfinished  # databases with a transaction in parts that has not ended
         if content is None:
             self.coverage.hit("transactions never ended", len(open_ones))
             open_ones.clear()
             return
-        part = content if isinstance(content, PartEntry) else None
+        part = content if isinstance(content, TransactionPartEntry) else None
         frames = part.content if part is not None else content
-        database = frames.database if isinstance(frames, FramesEntry) else 0
+        database = frames.database_id if isinstance(frames, FramesEntry) else 0
         if open_ones - {database}:
             self.coverage.hit("entries between parts")
         if database in open_ones and (part is None or part.number == 0):

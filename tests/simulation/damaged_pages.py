@@ -22,8 +22,8 @@ from unittest.mock import patch
 import apsw
 
 from dqlite_py.errors import CorruptFile, DqliteError, StatementFailed
-from dqlite_py.kv.encoded import EncodedRange
-from dqlite_py.kv.upkeep import Upkeep
+from dqlite_py.kv.encoded import EncodedRangeResponse
+from dqlite_py.kv.upkeep import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import DatabaseCopy
@@ -67,7 +67,7 @@ class DamagedPages:
             await self._prepare()
             await self._take(path)
         await self._prepare()
-        await self._victim.parts.page_checks.round()
+        await self._victim.parts.scrubber.scrub_all()
         await self._repaired()
         await assert_identical(self._cluster)
         for member in self._cluster.members:
@@ -102,7 +102,7 @@ class DamagedPages:
 
     async def _repaired(self) -> None:
         await self._cluster.wait_for(
-            lambda: not any(one.damage.pages for one in self._victim.hosted), "a sound file"
+            lambda: not any(one.damage.page_numbers for one in self._victim.hosted), "a sound file"
         )
 
     async def _lead(self, member: SimReplica) -> SimReplica:
@@ -171,7 +171,9 @@ class DamagedPages:
         await self._lead(member)
         compaction = rpc.CompactionRequest(revision=member.machine.revision, physical=True)
         await member.kv.compact(compaction)
-        await Upkeep(member.replica, member.machine, cluster_version="3.6.0").defragment()
+        await KeyspaceMaintenance(
+            member.replica, member.machine, cluster_version="3.6.0"
+        ).defragment()
 
     # --- reads -----------------------------------------------------------------------------------
     async def _list(self, member: SimReplica) -> None:
@@ -181,8 +183,10 @@ class DamagedPages:
     async def _stream(self, member: SimReplica) -> None:
         keys = {}
 
-        async def receive(piece: EncodedRange) -> None:
-            response = rpc.RangeStreamResponse.FromString(piece.streamed()).range_response
+        async def receive(piece: EncodedRangeResponse) -> None:
+            response = rpc.RangeStreamResponse.FromString(
+                piece.serialize_for_stream()
+            ).range_response
             assert all(self._keys.get(kv.key) == kv.value for kv in response.kvs)
             keys.update((kv.key, kv.value) for kv in response.kvs)
 
@@ -197,7 +201,7 @@ class DamagedPages:
         assert isinstance(member, SqlReplica)
         request = pb.QueryRequest(database=NAME, statement=statement("SELECT a, b FROM t"))
         with closing(await member.sql.query(request, None)) as result:
-            pieces = [piece async for piece in result.pieces()]
+            pieces = [piece async for piece in result.responses()]
         rows = dict(plain(row) for piece in pieces for row in piece.rows)
         assert rows.items() <= self._rows.items(), "a row is damaged"
         if pieces[-1].HasField("error"):
@@ -222,7 +226,7 @@ class DamagedPages:
     async def _compare(self, name: str, image: bytes) -> None:
         """Require that ``image`` equals the file of a sound member, and that it has the model."""
         sound = self._sound[0].replica
-        await sound.barrier()
+        await sound.read_barrier()
         copy = await (sound.copy_primary() if name == "etcd" else sound.databases.copy(name))
         assert image == await _download(copy), f"the copy of {name} is damaged"
         if name == NAME:
@@ -269,8 +273,8 @@ def run(seed: int, folder: Path) -> Counter[str]:
         page_size=page_size,
         catch_up_entries=0,
         catch_up_bytes=0,
-        check_pause_s=1e6,  # requests find the damage, not the background check
-        deltas_after_s=0.0,
+        scrub_pause_s=1e6,  # requests find the damage, not the background check
+        downgrade_window_s=0.0,
     )
     did: Counter[str] = Counter()
 
@@ -282,7 +286,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
     small: dict[str, Any] = {"MEMORY_BYTES": 8 << 10, "PIECE_BYTES": 8 << 10}
     with (
         patch.multiple("dqlite_py.sql.pieces", **small),  # query results wait in a file
-        patch("dqlite_py.kv.ranges.CHUNK_BYTES", 8 << 10),  # lists are read in many parts
+        patch("dqlite_py.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many parts
     ):
         play(folder, scene, seed=seed, limits=limits, kind=SqlCluster)
     return did

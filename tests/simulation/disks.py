@@ -12,7 +12,7 @@ import random
 from collections.abc import Sequence
 
 from dqlite_py.errors import Fatal
-from dqlite_py.raft import NO_LIMIT, Compacted, EntryKind, Unavailable
+from dqlite_py.raft import NO_LIMIT, EntryKind, EntryUnavailable, LogCompacted
 from tests.kit.disk import PowerCut
 from tests.simulation.member import Copy, SimServer
 from tests.simulation.world import World
@@ -55,7 +55,7 @@ def _may_change(member: SimServer) -> bool:
     log = member.raw.log
     try:
         waiting = log.entries(log.applied + 1, NO_LIMIT)
-    except (Compacted, Fatal, PowerCut):  # a disk may have a fault of its own just now
+    except (LogCompacted, Fatal, PowerCut):  # a disk may have a fault of its own just now
         return True
     return any(entry.kind is not EntryKind.NORMAL for entry in waiting)
 
@@ -64,9 +64,9 @@ def _holds(member: SimServer, index: int, term: int) -> bool:
     storage = member.log
     try:
         return storage.term(index) == term
-    except Compacted:
+    except LogCompacted:
         return True
-    except Unavailable:
+    except EntryUnavailable:
         return False
 
 

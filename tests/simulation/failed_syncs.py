@@ -37,12 +37,12 @@ class FailedSyncs(power_cuts.PowerCuts):
             if rng.random() < 0.7:
                 await self._change()
         if rng.random() < 0.5:
-            await member.parts.page_checks.round()
+            await member.parts.scrubber.scrub_all()
         if rng.random() < 0.5:
             await member.replica.checkpoint()
         expected = await self._content()
         member.disk.evict(rng.choice((0.0, 0.5, 1.0)))
-        await member.parts.page_checks.round()
+        await member.parts.scrubber.scrub_all()
         await self._expect(expected)
         await self._cut(power_cuts.ANY)
         self.did["sectors dropped"] = member.disk.dropped_sectors

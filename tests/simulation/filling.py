@@ -17,7 +17,7 @@ from typing import Any, Final
 from dqlite_py.errors import DqliteError, OutcomeUnknown, RequestRefused
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.space import Floors
+from dqlite_py.replica.space import FreeSpaceFloors
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import assert_identical, leader_of, play, put
 from tests.kit.sql_cluster import SqlCluster, SqlReplica, Talk, answer_to, statement
@@ -26,10 +26,10 @@ MIB: Final = 1 << 20
 DATABASES: Final = ("a", "b", "c")
 LIMITS: Final = replace(
     SMALL_LIMITS,
-    undivided_frames_bytes_max=128 << 10,
-    part_frames_bytes_max=32 << 10,
-    entry_frames_bytes_max=MIB,
-    check_bytes_per_s=0,
+    multi_part_threshold_bytes=128 << 10,
+    max_part_frames_bytes=32 << 10,
+    max_entry_frames_bytes=MIB,
+    scrub_bytes_per_s=0,
 )
 _ROW_BYTES: Final = (100, 10_000, 30_000, 30_000, 80_000, 150_000, 300_000, 1_500_000)
 FULL: Final = "SQLITE_FULL"
@@ -106,7 +106,7 @@ class Filling:
         while True:
             for member in self._cluster.members:
                 assert member.stopped_by is None, member.stopped_by
-                reserve_bytes = Floors.for_capacity(member.disk.capacity).reserve_bytes
+                reserve_bytes = FreeSpaceFloors.for_capacity(member.disk.capacity).reserve_bytes
                 free_bytes = member.disk.capacity - member.disk.used_bytes()
                 assert free_bytes > reserve_bytes // 2, f"{member.name} has {free_bytes} bytes"
                 self.seen["alarm"] += bool(member.machine.alarms)

@@ -28,14 +28,24 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.cluster import beginning as origins
-from dqlite_py.cluster.admission import JoinService, Promoter, VisitService
-from dqlite_py.cluster.beginning import Beginning, Origin, store
-from dqlite_py.cluster.first_start import FAR_S, found, look_out, way_back
-from dqlite_py.cluster.gathering import Gathering, Newcomer, Proof, Roster
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeService
+from dqlite_py.cluster.beginning import ClusterOrigin, InitialState, store_initial_state
+from dqlite_py.cluster.first_start import (
+    REMOTE_DIAL_WAIT_S,
+    create_single_member_cluster,
+    detect_existing_cluster,
+    rejoin_roster,
+)
+from dqlite_py.cluster.gathering import (
+    BootstrapCandidate,
+    BootstrapCredential,
+    BootstrapRoster,
+    ClusterBootstrap,
+)
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import load
 from dqlite_py.errors import DqliteError, StartRefused
-from dqlite_py.journal.datadir import IDENTITY_FILE, MARK_FILE, MISSED_FILE, DataDir
+from dqlite_py.journal.datadir import DISK_ID_FILE, IDENTITY_FILE, MISSING_MEMBER_FILE, DataDir
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.contract import Member
@@ -44,7 +54,7 @@ from tests.kit.loop import run_virtual
 from tests.kit.network import SimNetwork, SimNode
 from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimReplica
 
-TOKEN = Token.parse("simulated-token")
+TOKEN = ClusterToken.parse("simulated-token")
 COURSE_S = 25.0
 SETTLED_WITHIN_S = 240.0
 TICK_S = 0.2
@@ -71,11 +81,11 @@ class Server(SimReplica):
 
     cluster: World  # type: ignore[assignment]
 
-    def __init__(self, world: World, number: int, roster: Roster) -> None:
+    def __init__(self, world: World, number: int, roster: BootstrapRoster) -> None:
         super().__init__(world, number)  # type: ignore[arg-type]
         self.roster = roster
         self.refusal = ""
-        self.origin: Origin | None = None
+        self.origin: ClusterOrigin | None = None
         self.begun = False  # whether the replica of this life runs
         self.wanted = False  # whether the machine is on
         self._life: asyncio.Task[None] | None = None
@@ -149,7 +159,7 @@ class Server(SimReplica):
         try:
             if datadir.identity is None:
                 await self._begin(datadir)
-            origins.forget_the_way(datadir)
+            origins.remove_bootstrap_files(datadir)
             self.origin = origins.load_origin(datadir)
             assert datadir.identity is not None
             self.number = datadir.identity.member_id
@@ -159,7 +169,7 @@ class Server(SimReplica):
         self.begun = True
         await self.start()
         ended = [
-            asyncio.ensure_future(one) for one in (self.stopped.wait(), self.replica.removed())
+            asyncio.ensure_future(one) for one in (self.stopped.wait(), self.replica.wait_removed())
         ]
         try:
             await asyncio.wait(ended, return_when=asyncio.FIRST_COMPLETED)
@@ -182,36 +192,42 @@ class Server(SimReplica):
         if beginning.manifest.index:
             assert beginning.origin is not None
             self.cluster.founded(beginning.origin)
-        store(datadir, self.disk, beginning, SMALL_STORAGE)
+        store_initial_state(datadir, self.disk, beginning, SMALL_STORAGE)
         self._trace(f"begins as {beginning.identity}")
 
     async def _gather(
-        self, datadir: DataDir, network: SimNode, life: random.Random, roster: Roster
-    ) -> Beginning:
-        url, mark = (peer_url_of(self.name),), origins.ensure_mark(datadir, life.randbytes)
-        own = Newcomer(self.name, url, (client_url_of(self.name),), mark, roster.digest)
-        return await Gathering(own, roster, Proof(TOKEN), network, url, life.randbytes).run()
+        self, datadir: DataDir, network: SimNode, life: random.Random, roster: BootstrapRoster
+    ) -> InitialState:
+        url, mark = (peer_url_of(self.name),), origins.ensure_disk_id(datadir, life.randbytes)
+        own = BootstrapCandidate(self.name, url, (client_url_of(self.name),), mark, roster.digest)
+        return await ClusterBootstrap(
+            own, roster, BootstrapCredential(TOKEN), network, url, life.randbytes
+        ).run()
 
     async def _found_alone(
         self, datadir: DataDir, network: SimNode, life: random.Random
-    ) -> Beginning:
+    ) -> InitialState:
         """Do as a server does that was told of nobody."""
         url = peer_url_of(self.name)
-        missed = origins.load_missed(datadir)
+        missed = origins.load_missing_member(datadir)
         if missed is None:
-            missed = await look_out(network, [url], FAR_S, Proof(TOKEN), life)
+            missed = await detect_existing_cluster(
+                network, [url], REMOTE_DIAL_WAIT_S, BootstrapCredential(TOKEN), life
+            )
             if missed is not None:
-                origins.store_missed(datadir, missed)
+                origins.store_missing_member(datadir, missed)
         if missed is not None:
             self.cluster.count("sole founders refused")
-            return await self._gather(datadir, network, life, way_back(missed, self.name, (url,)))
+            return await self._gather(
+                datadir, network, life, rejoin_roster(missed, self.name, (url,))
+            )
         flags = {
             "name": self.name,
             "listen-peer-urls": url,
             "advertise-client-urls": client_url_of(self.name),
             "token": TOKEN.text,
         }
-        return found(load(flags, {}, {}), life.randbytes)
+        return create_single_member_cluster(load(flags, {}, {}), life.randbytes)
 
     def settings(self) -> ReplicaSettings:
         url = peer_url_of(self.name)
@@ -219,9 +235,9 @@ class Server(SimReplica):
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         life = random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/visits")
-        clock = self.parts.world.clock
+        clock = self.parts.seams.clock
         joins = JoinService(self.replica, TOKEN, clock, life.randbytes)
-        VisitService(
+        PeerProbeService(
             self.replica,
             joins,
             TOKEN,
@@ -229,7 +245,7 @@ class Server(SimReplica):
             by_certificate=False,
             random_bytes=life.randbytes,
         )
-        promoter = Promoter(self.replica)
+        promoter = LearnerPromoter(self.replica)
         return [*super().services(), promoter.run(), self._publish()]
 
     async def _publish(self) -> None:
@@ -237,7 +253,7 @@ class Server(SimReplica):
         urls = (client_url_of(self.name),)
         while True:
             with suppress(DqliteError):
-                await self.replica.barrier()
+                await self.replica.read_barrier()
                 own = next((m for m in self.replica.members() if m.id == self.number), None)
                 if own is not None and own.client_urls == urls:
                     return
@@ -261,12 +277,14 @@ class World:
         self.network = SimNetwork(asyncio.get_running_loop(), self.seed)
         size = self.rng.choice((1, 2, 3, 3, 3, 4, 5))
         listed = tuple((f"n{one}", (peer_url_of(f"n{one}"),)) for one in range(1, size + 1))
-        self.roster = Roster(listed, "simulated")
+        self.roster = BootstrapRoster(listed, "simulated")
         self.servers = [Server(self, one, self.roster) for one in range(1, size + 1)]
         for number in range(size + 1, size + 1 + self.rng.choice((0, 0, 1, 2))):
             whole = (*listed, (f"n{number}", (peer_url_of(f"n{number}"),)))
-            self.servers.append(Server(self, number, Roster(whole, "simulated", founds=False)))
-        self.origins: dict[int, Origin] = {}
+            self.servers.append(
+                Server(self, number, BootstrapRoster(whole, "simulated", may_create_cluster=False))
+            )
+        self.origins: dict[int, ClusterOrigin] = {}
         self.acknowledged: dict[bytes, int] = {}
         self.written = 0
 
@@ -277,7 +295,7 @@ class World:
         self.reached[what] += 1
 
     # --- judges ----------------------------------------------------------------------------------
-    def founded(self, origin: Origin) -> None:
+    def founded(self, origin: ClusterOrigin) -> None:
         """A server begins as a founding member: one id, one founding."""
         known = self.origins.setdefault(origin.cluster_id, origin)
         if known != origin:
@@ -299,12 +317,12 @@ class World:
 
     def has_disk_of(self, member: Member, cluster_id: int) -> bool:
         """Tell whether a server still is that member, or can become it."""
-        mark = self.origins[cluster_id].marks.get(member.id, b"").hex()
+        mark = self.origins[cluster_id].disk_ids.get(member.id, b"").hex()
         for server in self.servers:
             held = server.held
             if held is not None and int(held["member_id"], 16) == member.id:
                 return int(held["cluster_id"], 16) == cluster_id
-            stored = server.disk.files().get(f"{server.path}/{MARK_FILE}")
+            stored = server.disk.files().get(f"{server.path}/{DISK_ID_FILE}")
             if held is None and stored is not None and json.loads(stored)["mark"] == mark:
                 return True
         return False
@@ -390,8 +408,8 @@ class World:
         while not any(one.serves for one in self.servers):
             await asyncio.sleep(TICK_S)
         founder.turn_on()
-        await asyncio.sleep(FAR_S + TICK_S)
-        if f"{founder.path}/{MISSED_FILE}" not in founder.disk.files():
+        await asyncio.sleep(REMOTE_DIAL_WAIT_S + TICK_S)
+        if f"{founder.path}/{MISSING_MEMBER_FILE}" not in founder.disk.files():
             raise Broken(f"{founder.name} lost its disk and founds anew: {self._standing()}")
 
     async def _write(self) -> None:

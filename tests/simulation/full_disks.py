@@ -101,7 +101,7 @@ class FullDisks(Checkpoints):
         def has_recovered() -> bool:
             self._check()
             indexes = {member.replica.applied_index for member in cluster.members}
-            is_whole = all(member.log.reserve.is_whole for member in cluster.members)
+            is_whole = all(member.log.reserve.is_fully_allocated for member in cluster.members)
             return cluster.leader is not None and len(indexes) == 1 and is_whole
 
         await cluster.wait_for(has_recovered, "recovery", _RECOVERS_WITHIN_S)
@@ -109,7 +109,7 @@ class FullDisks(Checkpoints):
         await put(leader_of(cluster), b"resumed")
         for member in self._members():
             member.disk.evict()
-            await member.parts.page_checks.round()
+            await member.parts.scrubber.scrub_all()
         self._check()
         for member in self._members():
             await member.crash()
@@ -191,14 +191,14 @@ def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
     rng = random.Random(f"{seed}/limits of full disks")
     limits = replace(
         SMALL_LIMITS,
-        checkpoint_soft_bytes=rng.choice((16 * KIB, 256 * KIB)),
-        checkpoint_hard_bytes=rng.choice((256 * KIB, 2 << 20)),
-        checkpoint_entries=rng.choice((7, 60, 1000)),
+        wal_soft_limit_bytes=rng.choice((16 * KIB, 256 * KIB)),
+        wal_hard_limit_bytes=rng.choice((256 * KIB, 2 << 20)),
+        checkpoint_interval_entries=rng.choice((7, 60, 1000)),
         catch_up_entries=rng.choice((0, 20, 1000)),
-        undivided_frames_bytes_max=rng.choice((6 * KIB, 48 << 20)),
-        part_frames_bytes_max=4 * KIB,
+        multi_part_threshold_bytes=rng.choice((6 * KIB, 48 << 20)),
+        max_part_frames_bytes=4 * KIB,
         page_size=rng.choice((512, 1024, 4096)),
-        deltas_after_s=0.0,
+        downgrade_window_s=0.0,
     )
 
     async def main() -> Counter[str]:

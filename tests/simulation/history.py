@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from dqlite_py.kv import store as schema
 from dqlite_py.pb import kv_pb2
-from dqlite_py.replica.contract import Session
+from dqlite_py.replica.contract import SqlConnection
 from tests.simulation.consensus import require
 
 _ROWS = (
@@ -34,13 +34,13 @@ class Change:
     lease: int
 
 
-def rows_between(session: Session, first: int, last: int) -> list[Change]:
+def rows_between(session: SqlConnection, first: int, last: int) -> list[Change]:
     """Return the rows of revisions ``first`` to ``last`` that compaction has left."""
     found = []
-    bounds = (first << schema.MAIN_SHIFT, (last + 1) << schema.MAIN_SHIFT)
+    bounds = (first << schema.MAIN_REVISION_SHIFT, (last + 1) << schema.MAIN_REVISION_SHIFT)
     for row_id, key, create_revision, version, lease, value in session.execute(_ROWS, bounds):
-        revision = row_id >> schema.MAIN_SHIFT
-        if row_id & schema.TOMBSTONE:
+        revision = row_id >> schema.MAIN_REVISION_SHIFT
+        if row_id & schema.TOMBSTONE_BIT:
             found.append(Change(revision, key, None, 0, 0, 0))
         else:
             found.append(Change(revision, key, value or b"", create_revision, version, lease))

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.replica.witness import TailLimits
+from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
@@ -113,7 +113,7 @@ class LostServers:
     async def _is_covered(self) -> bool:
         witness, loop = self._witness.witness, asyncio.get_running_loop()
         end_s = loop.time() + _COVERS_WITHIN_S
-        while not (witness.tail.is_informed and witness.covers_all):
+        while not (witness.retention.has_match_indexes and witness.covers_servers):
             if loop.time() > end_s:
                 return False
             await asyncio.sleep(0.1)
@@ -145,7 +145,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
     async def main() -> Counter[str]:
         cluster = SimCluster(seed, folder, 2)
         witness = SimWitness(
-            cluster, _WITNESS, TailLimits(log_bytes=rng.choice((1 << 16, 1 << 20)))
+            cluster, _WITNESS, WitnessLogLimits(max_bytes=rng.choice((1 << 16, 1 << 20)))
         )
         prepare_site(cluster, witness)
         await witness.start()

@@ -22,16 +22,16 @@ from dqlite_py.errors import (
     TooManyRequests,
 )
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import DataDir, Identity
+from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.store import FIRST_REVISION
-from dqlite_py.lease.service import LeaseService, LeaseTables
+from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.raft import Message, Role
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.startup import joining_manifest
-from dqlite_py.watch.history import History as StoredHistory
+from dqlite_py.watch.history import HistoryReader as StoredHistory
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.loop import SimClock, quick_jobs
@@ -116,7 +116,7 @@ class SimServer(SqlReplica):
         self.disk.mkdir(datadir.generation_path(1))
         manifests.store(self.disk, self.path, manifest)
         RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
-        datadir.store_identity(Identity(CLUSTER_ID, self.number, self.name))
+        datadir.store_identity(MemberIdentity(CLUSTER_ID, self.number, self.name))
         datadir.close()
 
     def clock(self, loop: asyncio.AbstractEventLoop) -> SimClock:
@@ -136,15 +136,15 @@ class SimServer(SqlReplica):
         self._observe()
         self.serve_sql()
         replica, machine = self.replica, self.machine
-        tables = LeaseTables(replica, machine)
-        clock = self.parts.world.clock
+        tables = LeaseStore(replica, machine)
+        clock = self.parts.seams.clock
         election_timeout_s = self.parts.settings.limits.election_timeout_s
         life = random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/services")
         self.leases = LeaseService(
             replica, tables, life, clock.now_s, election_timeout_s=election_timeout_s
         )
         self.hub = WatchHub(replica, machine, StoredHistory(), WATCH_LIMITS, life)
-        machine.subscribe(self.hub.advanced)
+        machine.subscribe_revision(self.hub.on_revision)
         compactor = Compactor(replica, machine)
         return [replica.run(), compactor.run(), self.leases.run(), self.hub.run()]
 
@@ -163,13 +163,13 @@ class SimServer(SqlReplica):
             self._repair()
             await super().start()
         storage = self.log
-        if storage.torn_bytes:
+        if storage.torn_tail_bytes:
             self.cluster.coverage.hit("torn log tails")
         state, _ = storage.initial_state()
         last = storage.last_index()
         self.cluster.consensus.restarted(self.number, state, storage.term(last), last)
         self._workers.latency_s = quick_jobs
-        if any(next(one.undo.images(one.base), None) for one in self.hosted):
+        if any(next(one.undo_file.saved_pages(one.base_index), None) for one in self.hosted):
             self.cluster.coverage.hit("pages put back")
 
     async def _live(self, work: Any) -> None:
@@ -307,16 +307,16 @@ class SimServer(SqlReplica):
         """Put the judges between this member and the rest."""
         cluster, parts = self.cluster, self.parts
         transport, leadership = parts.transport, parts.leadership
-        check, pass_on = leadership.check, transport.send
+        check, pass_on = leadership.check_role, transport.send
         submit, install = parts.applier.submit, parts.installer.install
 
         def checked() -> None:
             check()
-            if parts.raw.role is Role.LEADER:
-                cluster.guarded(lambda: cluster.consensus.leads(self.number, parts.raw))
+            if parts.raft.role is Role.LEADER:
+                cluster.guarded(lambda: cluster.consensus.leads(self.number, parts.raft))
 
         def send(message: Message, *, soon: bool = True) -> None:
-            cluster.guarded(lambda: cluster.consensus.sent(self.number, message, parts.raw))
+            cluster.guarded(lambda: cluster.consensus.sent(self.number, message, parts.raft))
             pass_on(message, soon=soon)
 
         def apply(message: Message) -> None:
@@ -328,7 +328,7 @@ class SimServer(SqlReplica):
             await install(message)
             cluster.coverage.hit("snapshots installed")
 
-        replace_file = parts.healer._replace
+        replace_file = parts.repairer._replace
 
         async def replaced(hosted: Any, received: Any) -> None:
             if not self._damages:
@@ -336,8 +336,8 @@ class SimServer(SqlReplica):
             await replace_file(hosted, received)
             cluster.coverage.hit("database files replaced")
 
-        parts.healer._replace = replaced  # type: ignore[method-assign]
-        leadership.check = checked  # type: ignore[method-assign]
+        parts.repairer._replace = replaced  # type: ignore[method-assign]
+        leadership.check_role = checked  # type: ignore[method-assign]
         transport.send = send  # type: ignore[method-assign]
         parts.applier.submit = apply  # type: ignore[method-assign]
         parts.installer.install = installed  # type: ignore[method-assign]
@@ -351,7 +351,7 @@ class SimServer(SqlReplica):
         self._record_proposals()
         self._mangle_messages()
         self._shown = FIRST_REVISION
-        self.machine.subscribe(self._show)
+        self.machine.subscribe_revision(self._show)
 
     def _record_proposals(self) -> None:
         """Give the stamp checker the true time of each proposal."""
@@ -402,7 +402,7 @@ class SimServer(SqlReplica):
         if not self.machine.has_schema:
             return
         try:
-            rows = self.replica.read_now(lambda session: rows_between(session, first, revision))
+            rows = self.replica.read_inline(lambda session: rows_between(session, first, revision))
         except (NoLeader, ReadInterrupted, TooManyRequests):
             # A rollback has the connection, or this was called from inside a query.
             asyncio.get_running_loop().call_later(_SHOW_AGAIN_S, self._show_again, self.lives)

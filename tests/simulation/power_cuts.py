@@ -108,7 +108,7 @@ class PowerCuts:
         if member.stopped_by is not None:
             raise Stopped(member.healed_without_need) from member.stopped_by
         if self._rng.random() < 0.8:
-            await self._cluster.wait_for(member.parts.leadership.deltas, "deltas")
+            await self._cluster.wait_for(member.parts.leadership.can_log_deltas, "deltas")
 
     async def _change(self) -> None:
         """Put a few keys and change a few rows; most of them were there before."""
@@ -193,7 +193,7 @@ class PowerCuts:
                 await member.crash()
         await member.start()
         self.did["pages put back"] += any(
-            next(one.undo.images(one.base), None) for one in member.hosted
+            next(one.undo_file.saved_pages(one.base_index), None) for one in member.hosted
         )
         await self._ready()
 
@@ -203,12 +203,14 @@ def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter
     rng = random.Random(f"{seed}/limits of power cuts")
     limits = replace(
         SMALL_LIMITS,
-        checkpoint_soft_bytes=1 << 21,
-        checkpoint_entries=rng.choice((20, 10_000, 10_000)),  # else only where the scene wants it
+        wal_soft_limit_bytes=1 << 21,
+        checkpoint_interval_entries=rng.choice(
+            (20, 10_000, 10_000)
+        ),  # else only where the scene wants it
         catch_up_entries=rng.choice((0, 20)),
-        undivided_frames_bytes_max=rng.choice((6 * KIB, 48 << 20)),
+        multi_part_threshold_bytes=rng.choice((6 * KIB, 48 << 20)),
         page_size=rng.choice((512, 1024, 4096)),
-        deltas_after_s=0.0,
+        downgrade_window_s=0.0,
     )
 
     async def main() -> Counter[str]:

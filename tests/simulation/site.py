@@ -10,7 +10,7 @@ from typing import Any
 
 from dqlite_py.raft import Message, Role
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.witness import TailLimits
+from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.disk import PowerCut
 from tests.kit.loop import quick_jobs
 from tests.kit.sim_witness import SimWitness, prepare_site
@@ -30,22 +30,22 @@ class WatchedWitness(SimWitness):
         log = witness.storage
         state, last = log.initial_state()[0], log.last_index()
         cluster.consensus.restarted(self.number, state, log.term(last), last)
-        check, submit, pass_on = witness.check, witness.submit, witness.transport.send
+        check, submit, pass_on = witness.check_role, witness.submit, witness.transport.send
 
         def checked() -> None:
             check()
-            if witness.raw.role is Role.LEADER:
-                cluster.guarded(lambda: cluster.consensus.leads(self.number, witness.raw))
+            if witness.raft.role is Role.LEADER:
+                cluster.guarded(lambda: cluster.consensus.leads(self.number, witness.raft))
 
         def send(message: Message, *, soon: bool = True) -> None:
-            cluster.guarded(lambda: cluster.consensus.sent(self.number, message, witness.raw))
+            cluster.guarded(lambda: cluster.consensus.sent(self.number, message, witness.raft))
             pass_on(message, soon=soon)
 
         def apply(message: Message) -> None:
             cluster.guarded(lambda: cluster.consensus.applies(self.number, message.entries))
             submit(message)
 
-        witness.check = checked  # type: ignore[method-assign]
+        witness.check_role = checked  # type: ignore[method-assign]
         witness.submit = apply  # type: ignore[method-assign]
         witness.transport.send = send  # type: ignore[method-assign]
 
@@ -70,7 +70,7 @@ class Site(World):
         super().__init__(seed, folder)
         self._rng = random.Random(f"{seed}/witness")
         log_bytes = self._rng.choice((8 << 10, 64 << 10, 256 << 20))
-        self.witness = WatchedWitness(self, _NUMBER, TailLimits(log_bytes=log_bytes))
+        self.witness = WatchedWitness(self, _NUMBER, WitnessLogLimits(max_bytes=log_bytes))
         prepare_site(self, self.witness)
 
     async def start(self) -> None:

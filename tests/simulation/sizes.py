@@ -15,8 +15,8 @@ TIGHT_LIMITS: Final = replace(
     SMALL_LIMITS,
     catch_up_entries=0,
     catch_up_bytes=0,
-    checkpoint_entries=7,
-    applying_bytes_max=600,
+    checkpoint_interval_entries=7,
+    max_applying_bytes=600,
 )
 _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
     "applying_bytes_max": (1, 600, 8 << 20),

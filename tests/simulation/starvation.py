@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 
 from dqlite_py import errors
-from dqlite_py.replica.catalog import PRIMARY
+from dqlite_py.replica.catalog import PRIMARY_DATABASE
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import join
@@ -39,7 +39,9 @@ PARTITION_S = 7.0
 SNAPSHOTS_MAX = 1  # for a member that returns or joins under one leader
 MAKE, INSERT = "CREATE TABLE IF NOT EXISTS t(a)", "INSERT INTO t VALUES (1)"
 UNDECIDED = (errors.OutcomeUnknown, errors.NotLeader, errors.NoLeader, TimeoutError)
-LIMITS = replace(SMALL_LIMITS, checkpoint_entries=200, catch_up_entries=100, learners_max=4)
+LIMITS = replace(
+    SMALL_LIMITS, checkpoint_interval_entries=200, catch_up_entries=100, max_learners=4
+)
 
 
 class CatalogChurn:
@@ -71,7 +73,9 @@ class CatalogChurn:
                 await self._run_step(step)
             self._stopping = True
         await assert_identical(self._cluster)
-        left = {status.name for status in leader_of(self._cluster).replica.databases.listed()}
+        left = {
+            status.name for status in leader_of(self._cluster).replica.databases.list_databases()
+        }
         require(not left & self._dropped, f"dropped databases exist: {left & self._dropped}")
 
     async def _run_step(self, step: str) -> None:
@@ -186,17 +190,19 @@ class CatalogChurn:
         (await replica.databases.copy(KEPT[0])).close()
         checked = await replica.check_databases()
         for names in ([one.name for one, _ in cluster_copy.files], [one.name for one in checked]):
-            require({PRIMARY, *KEPT} <= set(names), f"databases are missing from {names}")
+            require({PRIMARY_DATABASE, *KEPT} <= set(names), f"databases are missing from {names}")
 
     async def _damaged_file(self) -> None:
         member = self._follower()
         await member.replica.checkpoint()
         hosted = member.database(KEPT[0])
         assert hosted is not None
-        healed = member.parts.counters.healed_databases
-        member.parts.healer.found(errors.DamagedPage(path=hosted.db.path, detail="a test", page=2))
+        healed = member.parts.counters.repaired_databases
+        member.parts.repairer.try_repair(
+            errors.DamagedPage(path=hosted.db.path, detail="a test", page=2)
+        )
         await self._cluster.wait_for(
-            lambda: member.parts.counters.healed_databases > healed, "the repair"
+            lambda: member.parts.counters.repaired_databases > healed, "the repair"
         )
 
     async def _deposed_leader(self) -> None:

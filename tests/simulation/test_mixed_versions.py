@@ -14,13 +14,13 @@ import pytest
 
 from dqlite_py.errors import NoLeader, NotLeader, OutcomeUnknown
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.peers.contract import SPOKEN, Versions
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.replica.assembly import ReplicaSettings
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
 
-RELEASED = Versions(2, 2)
-NEWEST = SPOKEN.highest
+RELEASED = VersionRange(2, 2)
+NEWEST = SUPPORTED_VERSIONS.highest
 SEEDS = range(3)
 ROUNDS = 12
 
@@ -36,10 +36,10 @@ class VersionedReplica(SimReplica):
         return f"{self.name}-{self.moves}:2380" if self.moves else f"{self.name}:2380"
 
     def settings(self) -> ReplicaSettings:
-        is_new = self.versions == SPOKEN
+        is_new = self.versions == SUPPORTED_VERSIONS
         return replace(
             super().settings(),
-            product="2.0" if is_new else "",
+            product_version="2.0" if is_new else "",
             listen_addresses=(self.address,),
             peer_urls=(f"http://{self.address}",),
             peer_versions=self.versions,
@@ -47,13 +47,13 @@ class VersionedReplica(SimReplica):
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         # The released version says nothing of its own accord, wherever it is.
-        publishing = [self._publish()] if self.versions == SPOKEN else []
+        publishing = [self._publish()] if self.versions == SUPPORTED_VERSIONS else []
         return [*super().services(), *publishing]
 
     async def _publish(self) -> None:
         while True:
             with suppress(OutcomeUnknown, NoLeader, NotLeader):
-                if await self.replica.addresses.publish():
+                if await self.replica.peer_url_publisher.publish():
                     return
             await asyncio.sleep(0.1)
 
@@ -66,7 +66,7 @@ class MixedCluster(SimCluster):
     def make_member(self, number: int) -> VersionedReplica:
         return VersionedReplica(self, number)
 
-    async def exchange(self, member: VersionedReplica, versions: Versions) -> None:
+    async def exchange(self, member: VersionedReplica, versions: VersionRange) -> None:
         """Kill a member and start another version on its data."""
         await asyncio.sleep(0.1)  # the kit can not end what has not quite begun
         await member.crash()
@@ -106,16 +106,18 @@ def test_what_all_members_must_speak_is_known_once_the_last_is_upgraded(
         first, second, third = cluster.members
         for number, member in enumerate(cluster.members):
             await cluster.put(f"before {number}")
-            assert {m.replica.peer_protocol() for m in cluster.members} == {2}
-            await cluster.exchange(member, SPOKEN)
+            assert {m.replica.common_protocol_version() for m in cluster.members} == {2}
+            await cluster.exchange(member, SUPPORTED_VERSIONS)
         await cluster.put("after")
         await cluster.wait_for(
-            lambda: all(m.replica.peer_protocol() == NEWEST for m in cluster.members),
+            lambda: all(m.replica.common_protocol_version() == NEWEST for m in cluster.members),
             "the newest version",
         )
         assert first.replica.member_versions() == {1: "2.0", 2: "2.0", 3: "2.0"}
         await cluster.exchange(third, RELEASED)
-        await cluster.wait_for(lambda: second.replica.peer_protocol() == 2, "version 2 again")
+        await cluster.wait_for(
+            lambda: second.replica.common_protocol_version() == 2, "version 2 again"
+        )
         assert second.replica.member_versions() == {1: "2.0", 2: "2.0"}
         await cluster.put("taken back")
 
@@ -126,15 +128,18 @@ def test_a_member_that_never_connected_counts_as_of_the_oldest_version(tmp_path:
     async def main(cluster: MixedCluster) -> None:
         first, second, third = cluster.members
         for member in cluster.members:
-            await cluster.exchange(member, SPOKEN)
+            await cluster.exchange(member, SUPPORTED_VERSIONS)
         await cluster.wait_for(
-            lambda: second.replica.peer_protocol() == NEWEST, "the newest version"
+            lambda: second.replica.common_protocol_version() == NEWEST, "the newest version"
         )
         await third.crash()
-        await cluster.exchange(first, SPOKEN)
+        await cluster.exchange(first, SUPPORTED_VERSIONS)
         await cluster.put("without the third")
         await asyncio.sleep(5)
-        assert (first.replica.peer_protocol(), second.replica.peer_protocol()) == (
+        assert (
+            first.replica.common_protocol_version(),
+            second.replica.common_protocol_version(),
+        ) == (
             2,
             NEWEST,
         )
@@ -153,11 +158,11 @@ def test_members_that_move_and_change_versions_at_will_stay_one_cluster(
         rng = random.Random(seed)
         for number in range(ROUNDS):
             member = rng.choice(cluster.members)
-            versions = rng.choice((RELEASED, SPOKEN, SPOKEN))
+            versions = rng.choice((RELEASED, SUPPORTED_VERSIONS, SUPPORTED_VERSIONS))
             await asyncio.sleep(1)
             # One that does not know yet where the others have moved must be told if it moves too.
             knows_all = len({one.replica.applied_index for one in cluster.members}) == 1
-            if versions == SPOKEN and knows_all:
+            if versions == SUPPORTED_VERSIONS and knows_all:
                 member.moves += rng.randrange(2)
             await cluster.exchange(member, versions)
             await cluster.put(f"round {number}")
@@ -169,7 +174,7 @@ def test_members_that_move_and_change_versions_at_will_stay_one_cluster(
         # both others have, it must be upgraded first.
         for member in cluster.members:
             if member.versions == RELEASED:
-                await cluster.exchange(member, SPOKEN)
+                await cluster.exchange(member, SUPPORTED_VERSIONS)
         await cluster.settle()
 
     in_cluster(seed, tmp_path, main)
@@ -181,7 +186,7 @@ def test_members_that_moved_find_each_other_through_one_that_stayed(
 ) -> None:
     async def main(cluster: MixedCluster) -> None:
         for member in cluster.members:
-            await cluster.exchange(member, SPOKEN)
+            await cluster.exchange(member, SUPPORTED_VERSIONS)
         await cluster.put("all are there")
         await asyncio.sleep(2)
         _, second, third = cluster.members
@@ -205,11 +210,11 @@ def test_a_released_member_that_is_behind_gets_a_leader_that_it_can_answer(tmp_p
     async def main(cluster: MixedCluster) -> None:
         first, second, third = cluster.members
         for member in (first, third):
-            await cluster.exchange(member, SPOKEN)
+            await cluster.exchange(member, SUPPORTED_VERSIONS)
         await cluster.put("all are there")
         await second.crash()
         third.moves += 1
-        await cluster.exchange(third, SPOKEN)
+        await cluster.exchange(third, SUPPORTED_VERSIONS)
         await cluster.put("behind")
         await cluster.wait_for(lambda: cluster.listed()[3] == f"http://{third.address}", "listed")
         await first.replica.transfer_leadership(third.number)
@@ -224,7 +229,7 @@ def test_a_released_member_that_is_behind_gets_a_leader_that_it_can_answer(tmp_p
 def test_a_member_removed_while_it_was_off_is_told_by_whoever_knows_how(tmp_path: Path) -> None:
     async def main(cluster: MixedCluster) -> None:
         first, second, third = cluster.members
-        await cluster.exchange(third, SPOKEN)
+        await cluster.exchange(third, SUPPORTED_VERSIONS)
         await cluster.put("all are there")
         await third.crash()
         leader: Any = await cluster.wait_for(lambda: cluster.leader, "a leader")
@@ -232,9 +237,9 @@ def test_a_member_removed_while_it_was_off_is_told_by_whoever_knows_how(tmp_path
         await third.start()
         await asyncio.sleep(10)
         assert not third.is_removed, "members of the released version can not say it"
-        await cluster.exchange(first, SPOKEN)
-        await cluster.exchange(second, SPOKEN)
+        await cluster.exchange(first, SUPPORTED_VERSIONS)
+        await cluster.exchange(second, SUPPORTED_VERSIONS)
         async with asyncio.timeout(5):
-            await third.replica.removed()
+            await third.replica.wait_removed()
 
     in_cluster(1, tmp_path, main)

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.routes import Call, Kind
+from dqlite_py.api.routes import CallContext, MethodKind
 from dqlite_py.auth.refusals import InvalidAuthToken, PermissionDenied, WrongPassword
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.system import audit
-from dqlite_py.system.log_fields import fields_of
+from dqlite_py.system.log_fields import extra_fields
 from tests.kit.served_cluster import ServedCluster
 from tests.kit.sim_scenes import leader_of, outcome_of, play, slow_down
 from tests.kit.sql_cluster import plain, statement
@@ -43,11 +43,11 @@ def address_of(user: str) -> str:
 class Stream:
     """A streaming call. A client that sends one request never reads past the first response."""
 
-    def __init__(self, member: Any, method: str, request: Any, call: Call) -> None:
+    def __init__(self, member: Any, method: str, request: Any, call: CallContext) -> None:
         self._requests: asyncio.Queue[Any] = asyncio.Queue()
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
         route = member.routes[method]
-        self._stalls = route.kind is not Kind.BIDI
+        self._stalls = route.kind is not MethodKind.BIDI
         self._requests.put_nowait(request)
         sent = request if self._stalls else self._each_request()
         self.task = asyncio.ensure_future(route.handler(sent, self._send, call))
@@ -115,9 +115,9 @@ class Scene:
     def rights(self, user: str, database: str) -> set[str]:
         return self.granted[user, database] if self.has_role[user] else set()
 
-    def call_of(self, user: str) -> Call:
+    def call_of(self, user: str) -> CallContext:
         metadata = {"token": self.tokens[user]} if user in self.tokens else {}
-        return Call(metadata, client=address_of(user))
+        return CallContext(metadata, client_address=address_of(user))
 
     async def call(self, user: str, method: str, request: Any, member: Any = None) -> Any:
         member = member or self.rng.choice(self.cluster.members)
@@ -315,7 +315,7 @@ class Scene:
             line = "user.delete", "denied", user
         elif choice == 2:
             method, request, expected = "KV/Put", rpc.PutRequest(key=b"k"), InvalidAuthToken
-            call, line = Call({"token": f"{SECRET}.1"}), ("request", "denied", "")
+            call, line = CallContext({"token": f"{SECRET}.1"}), ("request", "denied", "")
         route = self.rng.choice(self.cluster.members).routes[method]
         assert isinstance(await outcome_of(route.handler(request, call)), expected)
         self.others[line] += 1
@@ -354,7 +354,7 @@ class Scene:
             assert await self.as_root(database, "SELECT a FROM t") == rows
 
     def check_audit_log(self, records: list[logging.LogRecord]) -> None:
-        lines = [fields_of(record) for record in records if record.name == audit.log.name]
+        lines = [extra_fields(record) for record in records if record.name == audit.log.name]
         is_change = lambda line: line["client"] == address_of("root") and line["event"] != "login"  # noqa: E731
         assert [line for line in lines if is_change(line)] == self.changes
         others: Counter[tuple[str, str, str]] = Counter()
@@ -459,7 +459,7 @@ def test_a_revocation_during_the_commit_of_a_restore_stops_it(tmp_path: Path) ->
         await asyncio.sleep(SETTLE_S)
         await scene.grant("ann", "one", READ)
         outcome = await stream.receive()
-        assert isinstance(outcome, Refused), outcome
+        assert isinstance(outcome, GrpcError), outcome
         assert outcome.code is Code.ABORTED
         await asyncio.sleep(5.0)
         assert await scene.as_root("one", "SELECT a FROM t") == [1]

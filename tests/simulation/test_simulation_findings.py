@@ -160,7 +160,7 @@ def test_of_two_members_the_leader_can_be_removed(tmp_path: Path, seed: int) -> 
         (rest,) = others_than(cluster, leader)
         await put(leader, b"before")
         await rest.replica.remove_member(leader.number)
-        await asyncio.wait_for(leader.replica.removed(), 5)
+        await asyncio.wait_for(leader.replica.wait_removed(), 5)
         await leader.crash()
         cluster.members.remove(leader)
         await rest.crash()
@@ -226,7 +226,7 @@ def test_who_is_removed_hears_when_the_leader_has_it_durably(tmp_path: Path, cra
         await gone.crash()
         await gone.start()
         with patch.object(gone.driver, "tick"):  # the scene is about the other one as the leader
-            await asyncio.wait_for(gone.replica.removed(), 20)
+            await asyncio.wait_for(gone.replica.wait_removed(), 20)
         await gone.crash()
         cluster.members.remove(gone)
         await cluster.wait_for(lambda: leader.replica.is_leader, "the one that is left leads")

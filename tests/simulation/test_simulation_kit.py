@@ -64,7 +64,7 @@ def test_a_drifting_clock_runs_fast() -> None:
 def test_a_workers_jobs_run_in_order_and_errors_come_back() -> None:
     async def main() -> None:
         workers = SimWorkers(asyncio.get_running_loop(), 1)
-        worker = workers.serial("writer")
+        worker = workers.create_worker("writer")
         seen: list[int] = []
         jobs = [worker.run(lambda n=n: seen.append(n)) for n in range(30)]  # type: ignore[misc]
         with pytest.raises(ZeroDivisionError):
@@ -82,11 +82,11 @@ def test_a_workers_jobs_run_in_order_and_errors_come_back() -> None:
 def test_a_stopped_nodes_queued_jobs_never_run_nor_do_its_notices() -> None:
     async def main() -> None:
         workers = SimWorkers(asyncio.get_running_loop(), 1)
-        worker = workers.serial("writer")
+        worker = workers.create_worker("writer")
         ran: list[str] = []
 
         def die() -> None:
-            workers.notify(lambda: ran.append("notice"))
+            workers.call_on_loop(lambda: ran.append("notice"))
             workers.stop()
 
         first = worker.run(die)
@@ -181,9 +181,9 @@ def _busy_cluster(seed: int) -> list[str]:
         net = SimNetwork(loop, seed, trace=trace.append)
         members = [SimMember(net, n, [1, 2, 3]) for n in (1, 2, 3)]
         jobs = SimWorkers(loop, seed, trace=trace.append)
-        worker = jobs.serial("w")
+        worker = jobs.create_worker("w")
         async with running(*members):
-            await until(lambda: all(len(m.transport.connected()) == 2 for m in members))
+            await until(lambda: all(len(m.transport.connected_peers()) == 2 for m in members))
             for step in range(60):
                 sender, target = members[step % 3], members[(step + 1) % 3]
                 sender.transport.send(heartbeat(sender.member_id, target.member_id, step))

@@ -18,8 +18,14 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals
-from dqlite_py.cluster.join import NONCE_BYTES, VERSION, JoinRequest, Nonces, prover
-from dqlite_py.http.grpc.service import Refused
+from dqlite_py.cluster.join import (
+    JOIN_PROTOCOL_VERSION,
+    NONCE_BYTES,
+    JoinNonces,
+    JoinRequest,
+    make_prover,
+)
+from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import join_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -30,7 +36,7 @@ from tests.kit.sim_cluster import CLUSTER_ID, SMALL_LIMITS
 from tests.kit.sim_scenes import leader_of, others_than, outcome_of, play, settle_follower
 from tests.kit.users import add_user, grant, grant_role
 
-LIMITS = replace(SMALL_LIMITS, learners_max=8)
+LIMITS = replace(SMALL_LIMITS, max_learners=8)
 OLD_LEASE, NEW_LEASE, LEASE_TTL_S = 11, 12, 600
 PARTITION_S = 2.0  # after the requests were sent; shorter than a request timeout
 ATTEMPTS = 5
@@ -203,8 +209,10 @@ async def members(leader: ServedReplica) -> Change:
 async def redeem(member: ServedReplica, name: str) -> join_pb2.RedeemRequest:
     """Return the join request of a server, which answers a challenge of ``member``."""
     token, nonce = cluster_token(), bytes(NONCE_BYTES)
-    request = join_pb2.ChallengeRequest(version=VERSION, token_id=token.id, client_nonce=nonce)
-    nonces = Nonces(nonce, (await member.call("Join/Challenge", request)).server_nonce)
+    request = join_pb2.ChallengeRequest(
+        version=JOIN_PROTOCOL_VERSION, token_id=token.id, client_nonce=nonce
+    )
+    nonces = JoinNonces(nonce, (await member.call("Join/Challenge", request)).server_nonce)
     # With a second peer URL it conflicts with a learner that has the first, instead of being it.
     peer_urls = f"http://{name}:2380", f"http://{name}:2381"
     joiner = JoinRequest(name, peer_urls, (f"http://{name}:2379",))
@@ -214,7 +222,7 @@ async def redeem(member: ServedReplica, name: str) -> join_pb2.RedeemRequest:
         name=name,
         peer_urls=joiner.peer_urls,
         client_urls=joiner.client_urls,
-        proof=prover(token, CLUSTER_ID, member.number).redeem_proof(nonces, joiner),
+        proof=make_prover(token, CLUSTER_ID, member.number).redeem_proof(nonces, joiner),
     )
 
 
@@ -304,13 +312,13 @@ async def locks_and_elections(leader: ServedReplica) -> Change:
         held = await member.call("Lock/Lock", lock_pb2.LockRequest(name=b"held", lease=NEW_LEASE))
         leader_of_won = election.LeaderRequest(name=b"won")
         return [
-            Row("Lock/Lock", lock_pb2.LockRequest(name=b"lost", lease=OLD_LEASE), Refused),
+            Row("Lock/Lock", lock_pb2.LockRequest(name=b"lost", lease=OLD_LEASE), GrpcError),
             Row("Lock/Unlock", lock_pb2.UnlockRequest(key=held.key)),
-            Row("Election/Campaign", request, Refused),
-            Row("Election/Proclaim", election.ProclaimRequest(leader=lost), Refused),
+            Row("Election/Campaign", request, GrpcError),
+            Row("Election/Proclaim", election.ProclaimRequest(leader=lost), GrpcError),
             Row("Election/Proclaim", election.ProclaimRequest(leader=won.leader)),
             Row("Election/Resign", election.ResignRequest(leader=resigning.leader)),
-            Row("Election/Leader", election.LeaderRequest(name=b"lost"), Refused),
+            Row("Election/Leader", election.LeaderRequest(name=b"lost"), GrpcError),
             Row("Election/Leader", leader_of_won, lambda got: got.kv.key == won.leader.key),
             Row("Election/Observe", leader_of_won, lambda got: got.kv.key == won.leader.key),
         ]

@@ -52,9 +52,9 @@ def test_a_snapshot_gets_its_base_while_new_databases_are_written_at_once(tmp_pa
             writers.append(asyncio.ensure_future(keep_writing(leader, f"db{number}")))
             if number == BUSY_DATABASES:
                 leader.want_snapshot()
-            if leader.snapshots.floor is not None:
+            if leader.snapshots.retention_index is not None:
                 break
-        assert leader.snapshots.floor is not None
+        assert leader.snapshots.retention_index is not None
         for writer in writers:
             assert writer.cancel()
         await asyncio.wait(writers)
@@ -74,7 +74,7 @@ async def installing(cluster: SimCluster, install_s: float) -> SimReplica:
         await install(message)  # type: ignore[arg-type]
 
     behind.parts.installer._install = slowly  # type: ignore[method-assign]
-    await cluster.wait_for(lambda: behind.sink.busy, "a snapshot")
+    await cluster.wait_for(lambda: behind.sink.is_installing, "a snapshot")
     return behind
 
 
@@ -97,12 +97,12 @@ def test_a_member_that_installs_slowly_continues_from_the_log(tmp_path: Path) ->
 
 def test_a_member_that_is_stuck_in_an_installation_does_not_pin_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        await installing(cluster, 2 * catch_up.RETENTION_S)
+        await installing(cluster, 2 * catch_up.CATCH_UP_RETENTION_S)
         leader = leader_of(cluster)
-        sent = leader.snapshots.floor
+        sent = leader.snapshots.retention_index
         assert sent is not None
         leader.snapshots.send = lambda message: None  # type: ignore[method-assign]
-        await asyncio.sleep(catch_up.RETENTION_S + SLOW_INSTALL_S)
+        await asyncio.sleep(catch_up.CATCH_UP_RETENTION_S + SLOW_INSTALL_S)
         await write_and_trim(leader)
         assert leader.first_index > sent + 1
 

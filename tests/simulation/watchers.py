@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.http.grpc.service import each
+from dqlite_py.http.grpc.service import as_message_list
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.simulation.clients import KEYS
 from tests.simulation.consensus import Violation, require
@@ -87,7 +87,7 @@ class Watcher:
         pace_s = self.rng.choice((0.0, 0.0, 0.005, 0.2))
 
         async def receive(sent: bytes | list[bytes]) -> None:
-            for data in each(sent):
+            for data in as_message_list(sent):
                 if pace_s:
                     await asyncio.sleep(self.rng.random() * pace_s)
                 heard.set()

@@ -175,7 +175,7 @@ class World(SimCluster):
 
     def _is_removed(self, member: SimServer) -> bool:
         catalogs = [m.catalog for m in self.members if m.answers]
-        return any(member.number in catalog.removed for catalog in catalogs)
+        return any(member.number in catalog.removed_member_ids for catalog in catalogs)
 
     async def _retire(self, member: SimServer) -> None:
         """A removed member's server exits; sooner or later it hears of its removal."""

@@ -14,11 +14,11 @@ import pytest
 
 from dqlite_py.auth.state import AuthState, Caller, User
 from dqlite_py.errors import TooManyRequests
-from dqlite_py.loop.aside import Aside
+from dqlite_py.loop.aside import BoundedExecutor
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import admission, short, writer_shares
-from dqlite_py.sql.restore import UPLOADS_MAX
+from dqlite_py.sql.restore import MAX_UPLOADS
 from dqlite_py.sqlite import uncommitted
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, put, put_many, slow_down
@@ -37,7 +37,7 @@ def sql_leader(cluster: SimCluster) -> SqlReplica:
 
 def enable_users(member: SqlReplica) -> None:
     users = {name: User(b"", True, ("root",)) for name in ("ann", "bob")}
-    member.machine.auth._take(AuthState(version=b"1", enabled=True, users=users))
+    member.machine.auth._install(AuthState(version=b"1", enabled=True, users=users))
 
 
 def write(member: SqlReplica, sql: str, caller: Caller | None = None, database: str = NAME) -> Any:
@@ -52,7 +52,7 @@ def count_refused(results: list[Any]) -> int:
 
 
 def assert_nothing_is_held(member: SqlReplica) -> None:
-    now, new = member.sql.admission, admission.Admission()
+    now, new = member.sql.admission, admission.SqlAdmission()
     for name in ("requests", "feeds", "write_results", "buffered_rows", "unspooled_rows"):
         assert getattr(now, name).free == getattr(new, name).free, name
 
@@ -96,8 +96,8 @@ def test_keys_are_written_while_sql_has_filled_the_wal_of_every_member(tmp_path:
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
         undo = [slow_down(member, f"{NAME}-checkpoint", 30.0) for member in cluster.members]
-        size_bytes = SMALL_LIMITS.checkpoint_hard_bytes // 10
-        while leader.parts.databases.room.is_set():
+        size_bytes = SMALL_LIMITS.wal_hard_limit_bytes // 10
+        while leader.parts.databases.wal_capacity.is_set():
             await execute(leader, f"INSERT INTO t(b) VALUES(randomblob({size_bytes}))")
         waiting = write(leader, "INSERT INTO t(b) VALUES(1)")
         async with asyncio.timeout(1):
@@ -114,14 +114,14 @@ def test_keys_are_written_while_sql_has_filled_the_wal_of_every_member(tmp_path:
 def test_a_long_sql_write_does_not_hold_up_the_checkpoints_of_keys(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
-        await leader.parts.checkpointer.now()  # so the database counts as idle
+        await leader.parts.checkpointer.checkpoint_all()  # so the database counts as idle
         undo = slow_down(leader, f"{NAME}-writer", 30.0)
         long_write = write(leader, "INSERT INTO t(b) VALUES(1)")
         await asyncio.sleep(0.1)
         async with asyncio.timeout(5):
             for _ in range(4):
                 await put(leader, b"key")
-                await leader.parts.checkpointer.now()
+                await leader.parts.checkpointer.checkpoint_all()
         undo()
         assert not (await long_write).HasField("error")
 
@@ -131,7 +131,7 @@ def test_a_long_sql_write_does_not_hold_up_the_checkpoints_of_keys(tmp_path: Pat
 def test_a_flood_of_requests_is_refused_and_leaves_capacity_for_other_tenants(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "REQUESTS_BYTES", 20 * admission.REQUEST_OVERHEAD_BYTES)
+    monkeypatch.setattr(admission, "MAX_REQUESTS_BYTES", 20 * admission.REQUEST_OVERHEAD_BYTES)
 
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
@@ -152,7 +152,7 @@ def test_a_flood_of_requests_is_refused_and_leaves_capacity_for_other_tenants(
 def test_a_write_whose_result_finds_no_memory_has_no_effect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "WRITE_RESULTS_BYTES", 1 << 20)
+    monkeypatch.setattr(admission, "MAX_WRITE_RESULTS_BYTES", 1 << 20)
 
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
@@ -169,7 +169,7 @@ def test_a_write_whose_result_finds_no_memory_has_no_effect(
 def test_unread_rows_share_one_bound_and_all_arrive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "BUFFERED_ROWS_BYTES", 100_000)
+    monkeypatch.setattr(admission, "MAX_BUFFERED_ROWS_BYTES", 100_000)
 
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
@@ -195,7 +195,7 @@ def test_requests_that_lose_their_leader_or_client_release_their_shares(tmp_path
         calls += [asyncio.ensure_future(Talk(leader).begin()) for _ in range(3)]
         calls += [asyncio.ensure_future(query(leader, "SELECT 1")) for _ in range(3)]
         await asyncio.sleep(0.1)
-        assert leader.sql.admission.write_results.free < admission.WRITE_RESULTS_BYTES
+        assert leader.sql.admission.write_result_quota.free < admission.MAX_WRITE_RESULTS_BYTES
         for call in calls[::2]:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
@@ -230,12 +230,12 @@ def test_one_user_gets_half_of_the_restore_slots(tmp_path: Path) -> None:
         leader = sql_leader(cluster)
         enable_users(leader)
         begin = pb.RestoreRequest(begin=pb.RestoreRequest.Begin(database=NAME, size_bytes=4096))
-        uploads = [leader.sql.restores.upload() for _ in range(UPLOADS_MAX + 1)]
-        steps = [upload.step(begin, ANN) for upload in uploads[1:]]
+        uploads = [leader.sql.restores.create_proxy() for _ in range(MAX_UPLOADS + 1)]
+        steps = [upload.forward(begin, ANN) for upload in uploads[1:]]
         refused = count_refused(await asyncio.gather(*steps, return_exceptions=True))
-        assert refused == UPLOADS_MAX // 2
-        await uploads[0].step(begin, BOB)
-        assert uploads[0].open
+        assert refused == MAX_UPLOADS // 2
+        await uploads[0].forward(begin, BOB)
+        assert uploads[0].is_open
         for upload in uploads:
             await upload.abort()
 
@@ -248,11 +248,14 @@ def test_transactions_of_users_alternate(tmp_path: Path) -> None:
         enable_users(leader)
 
         async def transact(caller: Caller) -> None:
-            conversation, begin = leader.sql.conversation(), pb.TransactRequest.Begin(database=NAME)
+            conversation, begin = (
+                leader.sql.create_transaction_proxy(),
+                pb.TransactRequest.Begin(database=NAME),
+            )
             assert (await conversation.begin(pb.TransactRequest(begin=begin), caller)).open
             order.append(caller)
             await asyncio.sleep(0.05)
-            await conversation.give_up()
+            await conversation.abort()
 
         await asyncio.gather(*map(transact, [*[ANN] * 20, BOB]))
         assert order.index(BOB) <= 2
@@ -263,7 +266,7 @@ def test_transactions_of_users_alternate(tmp_path: Path) -> None:
 def test_open_transactions_share_one_bound_on_their_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(uncommitted, "MAX_BYTES", 300_000)
+    monkeypatch.setattr(uncommitted, "MAX_UNCOMMITTED_BYTES", 300_000)
 
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
@@ -294,7 +297,7 @@ def test_feeds_of_one_database_leave_slots_for_others(
         await leader.replica.databases.create("other")
         for name in (NAME, "other"):
             await write(leader, "PRAGMA change_log = ON", database=name)
-        feeds = [leader.sql.feeds.follow(name, (), "") for name in (NAME, NAME, NAME, "other")]
+        feeds = [leader.sql.feeds.open_reader(name, (), "") for name in (NAME, NAME, NAME, "other")]
         results = await asyncio.gather(*(one.read(None) for one in feeds), return_exceptions=True)
         assert count_refused(results) == count_refused(results[2:3]) == 1
         for feed in feeds:
@@ -312,9 +315,9 @@ def test_a_slow_query_on_the_loop_sends_all_queries_to_threads_for_a_while(
         for sql in ("SELECT 1", "SELECT 2"):
             await read(leader, sql)
         inline, readings = Counted(leader, monkeypatch), count()
-        now_s = leader.sql._short._now_s
+        now_s = leader.sql._inline._now_s
         with monkeypatch.context() as slow:
-            slow.setattr(leader.sql._short, "_now_s", lambda: now_s() + next(readings) / 100)
+            slow.setattr(leader.sql._inline, "_now_s", lambda: now_s() + next(readings) / 100)
             slow.setattr(short, "time", SimpleNamespace(thread_time=lambda: next(readings) / 100))
             await read(leader, "SELECT 1")  # from now on CPU time is measured
             await read(leader, "SELECT 1")
@@ -331,9 +334,9 @@ def test_work_for_tenants_leaves_the_default_executor_free() -> None:
     async def scene() -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
         released = threading.Event()
-        dump = asyncio.create_task(Aside(1, for_tenants=True).run(released.wait, 10))
+        dump = asyncio.create_task(BoundedExecutor(1, for_tenants=True).run(released.wait, 10))
         await asyncio.sleep(0)
-        await Aside(1).run(released.set)
+        await BoundedExecutor(1).run(released.set)
         assert await dump
 
     asyncio.run(scene())

@@ -40,12 +40,12 @@ def test_a_quota_admits_as_the_model_does_and_strands_no_waiter(seed: int) -> No
             tenant, amount, action = rng.choice(TENANTS), rng.randint(1, largest), rng.random()
             if action < 0.35:
                 expected = model_admits(capacity, held, tenant)
-                assert quota.try_take(tenant, amount) == expected
+                assert quota.try_acquire(tenant, amount) == expected
                 held += [(tenant, amount)] * expected
             elif action < 0.55:
-                waiting[asyncio.create_task(quota.wait_and_take(tenant, amount))] = tenant, amount
+                waiting[asyncio.create_task(quota.acquire(tenant, amount))] = tenant, amount
             elif held:
-                quota.give_back(*held.pop(rng.randrange(len(held))))
+                quota.release(*held.pop(rng.randrange(len(held))))
             if waiting and rng.random() < 0.1:  # perhaps just after it was granted
                 rng.choice(list(waiting)).cancel()
             await asyncio.sleep(1)
@@ -61,9 +61,9 @@ def test_a_quota_admits_as_the_model_does_and_strands_no_waiter(seed: int) -> No
 def test_one_user_leaves_a_third_of_a_quota_whatever_the_number_of_databases() -> None:
     quota = FairQuota(300)
     for number in range(1000):
-        quota.try_take(Tenant("ann", str(number)))
+        quota.try_acquire(Tenant("ann", str(number)))
     assert quota.free == 100
-    assert quota.try_take(Tenant("bob", "0"))
+    assert quota.try_acquire(Tenant("bob", "0"))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -98,7 +98,7 @@ def test_a_user_with_many_connections_leaves_a_reader_thread_free() -> None:
 
 
 def test_a_full_read_queue_refuses_the_user_with_the_most(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_turns, "MOST_WAITING", 10)
+    monkeypatch.setattr(read_turns, "MAX_WAITING_READS", 10)
 
     async def scene() -> None:
         one, clients = Scene(threads=1), [Client() for _ in range(11)]
@@ -128,6 +128,6 @@ def test_deferred_work_is_bounded_in_each_iteration_and_tenants_alternate() -> N
             assert len(done) - before <= 4
         assert Counter(done[:20]) == {"a": 10, "b": 10}
         assert len(done) == 110
-        assert not share.is_spent
+        assert not share.is_exhausted
 
     run_virtual(scene)

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.errors import OutcomeUnknown, PeerFailed
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.older_leaders import AS_CONNECTION
+from dqlite_py.sql.older_leaders import CONNECTION_STATE_SUFFIX
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import leader_of, others_than
 from tests.kit.sql_cluster import Talk, execute, query
@@ -23,13 +23,13 @@ OLDER = "a server of an older version"
 
 
 def calls_of(member: SimReplica) -> dict[str, Callable[[bytes], Awaitable[bytes]]]:
-    return member.replica._parts.router._handlers
+    return member.replica._components.router._handlers
 
 
 def make_older(leader: SimReplica) -> None:
     """Remove the peer calls that the first release did not have from the leader."""
     calls = calls_of(leader)
-    for name in [name for name in calls if name.endswith(AS_CONNECTION)]:
+    for name in [name for name in calls if name.endswith(CONNECTION_STATE_SUFFIX)]:
         del calls[name]
 
 
@@ -77,7 +77,7 @@ def test_a_call_that_failed_for_another_reason_is_not_resent(tmp_path: Path) -> 
         async def fails(_: bytes) -> Any:
             raise PeerFailed(detail="KeyError")
 
-        calls_of(leader)["sql.execute" + AS_CONNECTION] = fails
+        calls_of(leader)["sql.execute" + CONNECTION_STATE_SUFFIX] = fails
         with pytest.raises(OutcomeUnknown):
             await execute(
                 others_than(cluster, leader)[0], "INSERT INTO t(b) VALUES (1)", connection=KEYS_OFF

@@ -15,7 +15,7 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.feed import told
+from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sqlite import change_log, renewal
 from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play, put_many
 from tests.kit.sql_cluster import NAME, SqlCluster, Talk, answer_to, execute, query, statement
@@ -40,14 +40,14 @@ async def must(member, *statements, **fields):
 
 async def short_read(member, sql):
     request = pb.QueryRequest(database=NAME, statement=statement(sql), packs_rows=True)
-    return await member.sql.read(request, None)
+    return await member.sql.query_unary(request, None)
 
 
 async def on_a_reader(member, sql):
     def run(session):
         return session.execute(sql).fetchall()
 
-    await member.replica.barrier()
+    await member.replica.read_barrier()
     return (await member.replica.databases.read(NAME, run))[0]
 
 
@@ -72,7 +72,7 @@ async def columns_in_the_feed(member):
     ((data,),) = await on_a_reader(
         member, "SELECT data FROM _dqlite_changes ORDER BY position DESC LIMIT 1"
     )
-    return [list(change.get("new", ())) for change in told(data)]
+    return [list(change.get("new", ())) for change in decode_changes(data)]
 
 
 async def tables_read(member):
@@ -94,7 +94,7 @@ async def changes_in_a_trigger(member):
 
 
 async def stamps(member):
-    names = f"SELECT count(*) FROM sqlite_schema WHERE name GLOB '{renewal.STAMP}*'"
+    names = f"SELECT count(*) FROM sqlite_schema WHERE name GLOB '{renewal.VERSION_STAMP_PREFIX}*'"
     return (await on_a_reader(member, names))[0][0]
 
 
@@ -105,7 +105,7 @@ async def count_and_size(member):
     (pages,), _ = await query(
         member, "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
     )
-    (listed,) = (await member.sql.listed(None)).databases
+    (listed,) = (await member.sql.list_databases(None)).databases
     assert listed.size_bytes == pages
     return {packed[-1] for packed in counts}, pages > 300_000
 
@@ -221,7 +221,7 @@ async def restore(cluster, member, change):
     with closing(sqlite3.connect(":memory:")) as source:
         source.executescript(";".join((*BEFORE, *change)))
         image = source.serialize()
-    upload = member.sql.restores.upload()
+    upload = member.sql.restores.create_proxy()
     for request in ({"begin": {"database": NAME}}, {"data": image}, {"commit": {}}):
         response = await upload.step(pb.RestoreRequest(**request), None)
         assert not response.HasField("error"), response.error
@@ -236,7 +236,7 @@ EVENTS = (
 async def prepared(cluster):
     member = leader_of(cluster)
     await member.replica.databases.create(NAME)
-    await must(member, f"PRAGMA change_log = {change_log.KEPT_BYTES}")
+    await must(member, f"PRAGMA change_log = {change_log.DEFAULT_RETENTION_BYTES}")
     await must(member, *BEFORE)
     return member
 
@@ -285,7 +285,7 @@ def test_data_version_and_conflict_detection_notice_a_change(tmp_path, event):
 def test_a_cached_count_of_keys_follows_changes_that_arrive_from_another_leader(
     tmp_path, monkeypatch, is_snapshot
 ):
-    monkeypatch.setattr("dqlite_py.kv.counts.LEAST_REMEMBERED", 1)
+    monkeypatch.setattr("dqlite_py.kv.counts.MIN_KEYS_TO_CACHE", 1)
 
     async def scene(cluster):
         member = await prepared(cluster)

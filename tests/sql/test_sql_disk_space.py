@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import NoSpace
-from dqlite_py.kv.commands import Command, Kind
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.space import SMALLEST_FLOORS as FLOORS
-from dqlite_py.replica.space import Floors
+from dqlite_py.replica.space import FreeSpaceFloors
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenes import leader_of, others_than, outcome_of, play, put
@@ -45,7 +45,7 @@ async def leave(member: Any, available_bytes: int) -> None:
     if isinstance(member, SimReplica):
         await member.replica.checkpoint()
     source = member.replica if isinstance(member, SimReplica) else member.witness
-    member.disk.free += available_bytes - source.disk_space().available_bytes
+    member.disk.free += available_bytes - source.space_report().available_bytes
     await asyncio.sleep(2.5)
 
 
@@ -63,9 +63,9 @@ async def alarms(member: SimReplica) -> list[int]:
     [(0, 64, 32), (200, 50, 25), (1024, 64, 32), (25_600, 512, 128), (1 << 20, 1024, 256)],
 )
 def test_floors_follow_the_size_of_the_disk(capacity_mib: int, sql_mib: int, keys_mib: int) -> None:
-    floors = Floors.for_capacity(capacity_mib * MIB)
+    floors = FreeSpaceFloors.for_capacity(capacity_mib * MIB)
     assert (floors.sql_bytes, floors.keys_bytes) == (sql_mib * MIB, keys_mib * MIB)
-    assert floors.sql_bytes > floors.temporary_bytes > floors.in_place_bytes > floors.keys_bytes
+    assert floors.sql_bytes > floors.temporary_bytes > floors.sql_in_place_bytes > floors.keys_bytes
 
 
 def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_path: Path) -> None:
@@ -78,12 +78,12 @@ def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_
         assert full.name in refusal.message
         assert "disk space" in refusal.message
         assert not await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1")
-        await leave(full, FLOORS.in_place_bytes)
+        await leave(full, FLOORS.sql_in_place_bytes)
         assert await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1") == FULL
         await put(other, b"key")
         await leave(full, 0)
         assert isinstance(await outcome_of(put(other, b"more")), NoSpace)
-        grant = Command(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=1, TTL=5))
+        grant = KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=1, TTL=5))
         assert isinstance(await outcome_of(other.replica.write(grant)), NoSpace)
 
         deleted = await other.kv.delete_range(rpc.DeleteRangeRequest(key=b"key"))
@@ -259,8 +259,8 @@ def test_a_burst_of_puts_is_refused_before_the_next_report(tmp_path: Path) -> No
         leader = leader_of(cluster)
         full = others_than(cluster, leader)[0]
         await leave(full, FLOORS.keys_bytes + 250_000)
-        stale = full.replica.disk_space()
-        full.parts.space._measure = lambda: stale
+        stale = full.replica.space_report()
+        full.parts.space_monitor._measure = lambda: stale
         outcomes = [await outcome_of(put(leader, b"%d" % n, bytes(50_000))) for n in range(8)]
         assert not isinstance(outcomes[0], NoSpace)
         assert isinstance(outcomes[-1], NoSpace)

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from dqlite_py.auth.refusals import PermissionDenied
-from dqlite_py.auth.state import OWNER, AuthState, Caller, User
+from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER, AuthState, Caller, User
 from dqlite_py.errors import NoSpace
-from dqlite_py.kv.commands import Command, Kind
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.sim_cluster import SimCluster, SimReplica
@@ -94,7 +94,8 @@ def test_an_index_is_replicated_and_changes_nothing_for_etcd(tmp_path: Path) -> 
         assert behind.snapshots_received == 1
         await leader.kv.compact(rpc.CompactionRequest(revision=leader.machine.revision))
         await cluster.wait_for(
-            lambda: leader.machine.compact_finished == leader.machine.revision, "the compaction"
+            lambda: leader.machine.finished_compact_revision == leader.machine.revision,
+            "the compaction",
         )
         for member in cluster.members:
             await member.crash()
@@ -119,18 +120,18 @@ def test_creating_an_index_needs_root_space_and_a_single_statement(tmp_path: Pat
         alarm = rpc.AlarmRequest(
             action=rpc.AlarmRequest.ACTIVATE, memberID=leader.replica.member_id, alarm=rpc.NOSPACE
         )
-        await leader.replica.write(Command(Kind.ALARM, alarm))
+        await leader.replica.write(KvCommand(KvCommandKind.ALARM, alarm))
         with pytest.raises(NoSpace):
             await change(leader, CREATE)
         assert await change(leader, "DROP INDEX old") == ""
         alarm.action = rpc.AlarmRequest.DEACTIVATE
-        await leader.replica.write(Command(Kind.ALARM, alarm))
+        await leader.replica.write(KvCommand(KvCommandKind.ALARM, alarm))
         users: Any = {"ann": User(b"", True, ()), "root": User(b"", True, ("root",))}
         state = AuthState(version=b"1", enabled=True, users=users, roles={})
-        leader.machine.auth.writing = state
+        leader.machine.auth.writer_state = state
         with pytest.raises(PermissionDenied):
             await change(leader, CREATE, caller=Caller("ann", 1))
         assert await change(leader, CREATE, caller=Caller("root", 1)) == ""
-        assert await change(leader, "DROP INDEX by_n", caller=OWNER) == ""
+        assert await change(leader, "DROP INDEX by_n", caller=EMBEDDING_PROGRAM_CALLER) == ""
 
     play_keys(tmp_path, scene)

@@ -18,7 +18,7 @@ import pytest
 
 from dqlite_py.errors import DqliteError, OutcomeUnknown
 from dqlite_py.sql import key_table, keys
-from dqlite_py.sql.key_table import KeyTable
+from dqlite_py.sql.key_table import IdempotencyTable
 from jepsen.nodes.released import SECOND, source
 
 KEPT_ENTRIES, RECORD_BYTES, RESPONSE_BYTES = 150, 6_000, 100_000
@@ -52,7 +52,7 @@ def released() -> Iterator[dict[str, Any]]:
 
 @pytest.fixture
 def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[apsw.Connection]:
-    monkeypatch.setattr(keys, "KEPT_ENTRIES", KEPT_ENTRIES)
+    monkeypatch.setattr(keys, "RETAINED_ENTRIES", KEPT_ENTRIES)
     monkeypatch.setattr(key_table, "MAX_RECORD_BYTES", RECORD_BYTES)
     monkeypatch.setattr(key_table, "MAX_RESPONSE_BYTES", RESPONSE_BYTES)
     with closing(apsw.Connection(":memory:")) as connection:
@@ -113,7 +113,7 @@ class Leader:
         if self.is_older:
             known = self.released["find"](session, key, self.newest, fingerprint)
         else:
-            known = keys.find(session, key, fingerprint, request.user)
+            known = keys.find_record(session, key, fingerprint, request.user)
         if known is not None:
             assert key in self.executed
             assert known[1] == request.response
@@ -124,7 +124,7 @@ class Leader:
         if self.is_older:
             self.released["store"](session, *record)
         else:
-            keys.store(session, *record, request.user, tidies=not self.has_written)
+            keys.store_record(session, *record, request.user, run_cleanup=not self.has_written)
         return "executed"
 
 
@@ -148,14 +148,14 @@ def new_request(rng: random.Random, leader: Leader, clients: list[Request]) -> R
 
 
 def assert_accounting_is_exact(session: apsw.Connection) -> None:
-    def sizes(table: KeyTable) -> dict[Any, int]:
+    def sizes(table: IdempotencyTable) -> dict[Any, int]:
         return {name: pool.size_bytes for name, pool in table.pools.items() if pool.size_bytes}
 
     with session:
-        table = KeyTable.load(session, KEPT_ENTRIES)
+        table = IdempotencyTable.load(session, KEPT_ENTRIES)
         saved, saved_bytes = sizes(table), table.size_bytes
         session.execute("SAVEPOINT recount")
-        table.adopt(KEPT_ENTRIES)
+        table.migrate(KEPT_ENTRIES)
         session.execute("ROLLBACK TO recount; RELEASE recount")
     assert saved == sizes(table)
     assert abs(saved_bytes - table.size_bytes) <= 8 * 4096  # splits and merges since it measured
@@ -251,7 +251,7 @@ def test_the_table_of_a_release_shrinks_in_steps(session: Any, released: Any) ->
         leader.deliver(request)
     leader.end_entry()
     leader.is_older = False
-    keys.adopt(session)
+    keys.migrate_table(session)
     assert keys.stored_bytes(session) > 10_000_000
     pages = [session.pragma("page_count")]
     for number in range(1, 15):

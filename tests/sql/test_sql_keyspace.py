@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.auth.state import READ, AuthState, Caller, Permission, User
+from dqlite_py.auth.state import READ, AuthState, Caller, RangePermission, User
 from dqlite_py.errors import Compacted, FutureRevision
-from dqlite_py.kv.commands import Command, Kind
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.keyspace import _json
@@ -124,13 +124,13 @@ def test_a_user_sees_the_keys_that_it_may_read(tmp_path: Path) -> None:
             version=b"1",
             enabled=True,
             users={"ann": User(b"", True, ("some",)), "root": User(b"", True, ("root",))},
-            roles={"some": (Permission(b"/pods/3", b"/pods/9", READ),)},
+            roles={"some": (RangePermission(b"/pods/3", b"/pods/9", READ),)},
         )
         for lease, key in ((1, b"/pods/3"), (2, b"/other")):
             granted = rpc.LeaseGrantRequest(ID=lease, TTL=60)
-            await leader.replica.write(Command(Kind.LEASE_GRANT, granted))
+            await leader.replica.write(KvCommand(KvCommandKind.LEASE_GRANT, granted))
             await leader.kv.put(rpc.PutRequest(key=key, lease=lease))
-        leader.machine.auth._take(state)
+        leader.machine.auth._install(state)
         query = "SELECT id FROM leases"
         for name, found in (("ann", [1]), ("root", [1, 2])):  # the same rule as for LeaseLeases
             assert await ask(leader, query, Caller(name, 1), consistency=pb.LOCAL) == found

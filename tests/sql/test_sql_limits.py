@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dqlite_py.sql.limits import Work
-from dqlite_py.sqlite.statements import INTERRUPTED
+from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sqlite.statements import SQLITE_INTERRUPT
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import leader_of
 from tests.kit.sql_cluster import Talk, execute, query
@@ -18,29 +18,29 @@ ENDLESS = """INSERT INTO t(b) WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT 
 def test_only_cpu_time_counts() -> None:
     used_s = [7.0]
     for asked_ms, limit_s in ((0, 5.0), (9000, 5.0), (2000, 2.0)):
-        work = Work(asked_ms, 5.0, lambda: used_s[0])
-        work.begin()
+        work = CpuDeadline(asked_ms, 5.0, lambda: used_s[0])
+        work.start()
         used_s[0] += limit_s
-        assert not work.is_over()
+        assert not work.is_expired()
         used_s[0] += 0.1
-        assert work.is_over()
-        work.begin()
-        assert not work.is_over()
-        work.begin_when_asked()
+        assert work.is_expired()
+        work.start()
+        assert not work.is_expired()
+        work.start_lazily()
         used_s[0] += 9.0  # counting starts at the first check
-        assert not work.is_over()
+        assert not work.is_expired()
         used_s[0] += limit_s + 0.1
-        assert work.is_over()
-        work.begin()
+        assert work.is_expired()
+        work.start()
         work.stopped = True
-        assert work.is_over()
+        assert work.is_expired()
 
 
 def test_a_statement_that_exceeds_its_cpu_time_is_rolled_back(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         answer = await execute(leader, "INSERT INTO t(b) VALUES(1)", ENDLESS, timeout_ms=50)
-        assert (answer.error.code, answer.error.statement) == (INTERRUPTED, 1)
+        assert (answer.error.code, answer.error.statement) == (SQLITE_INTERRUPT, 1)
         assert answer.error.message == "interrupted: the statement took too long"
         talk = Talk(leader)
         await talk.begin()  # a request's limit does not carry over to the next

@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.errors import DqliteError, RequestRefused
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import BUSY_SNAPSHOT
+from dqlite_py.sqlite.statements import SQLITE_BUSY_SNAPSHOT
 from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair
 from tests.kit.sim_cluster import SimCluster, SimReplica
@@ -38,7 +38,7 @@ async def read(member: SimReplica, sql: str, **fields: Any) -> tuple[Any, pb.Rea
     assert isinstance(member, SqlReplica)
     request = pb.QueryRequest(database=NAME, statement=statement(sql), **fields)
     if random.Random(sql).random() < 0.5:
-        answer = await member.sql.read(request, None)
+        answer = await member.sql.query_unary(request, None)
         rows = list(map(plain, answer.rows))
     else:
         rows, answer = await answer_to(member, request)
@@ -60,17 +60,17 @@ def test_only_clients_that_read_the_written_table_are_refused(tmp_path: Path) ->
             return int(answer.error.code)
 
         assert await skewed([of_a], "b") == 0  # a is unchanged
-        assert await skewed([of_b], "a") == BUSY_SNAPSHOT
+        assert await skewed([of_b], "a") == SQLITE_BUSY_SNAPSHOT
         assert await skewed([of_a], "c") == 0  # a is still unchanged
-        assert await skewed([of_d], "a") == BUSY_SNAPSHOT  # by the trigger
-        assert await skewed([pb.Read(version=of_a.version)], "a") == BUSY_SNAPSHOT
+        assert await skewed([of_d], "a") == SQLITE_BUSY_SNAPSHOT  # by the trigger
+        assert await skewed([pb.Read(version=of_a.version)], "a") == SQLITE_BUSY_SNAPSHOT
         for reads, hold in (([of_a], True), ([of_a, of_b], False), ([], False)):
             talk = Talk(follower)
             assert (await talk.begin(reads=reads)).reads_hold is hold
             await talk.give_up()
         # A schema change counts as a write to every table.
         await execute(leader, "CREATE TABLE e(x)")
-        assert await skewed([of_a], "a") == BUSY_SNAPSHOT
+        assert await skewed([of_a], "a") == SQLITE_BUSY_SNAPSHOT
         _, of_a = await read(follower, "SELECT list FROM a")
         assert await skewed([of_a], "b") == 0
 
@@ -96,7 +96,7 @@ def test_partial_effects_of_a_failed_statement_count_as_writes(
         assert not (await talk.commit()).HasField("error")
         assert await read(leader, "SELECT count(*) FROM e") == (2, ANY)
         answer = await execute(leader, "INSERT INTO f VALUES(1)", reads=[of_e])
-        assert answer.error.code == BUSY_SNAPSHOT
+        assert answer.error.code == SQLITE_BUSY_SNAPSHOT
         assert not (await execute(leader, "INSERT INTO f VALUES(1)", reads=[of_f])).error.code
 
     play_sql(tmp_path, scene)
@@ -111,7 +111,7 @@ def test_a_new_leader_refuses_reads_from_before_its_leadership(tmp_path: Path) -
         target = others_than(cluster, leader)[0]
         await leader.replica.transfer_leadership(target.number)
         answer = await execute(target, "UPDATE c SET list = 1", reads=[of_a])
-        assert answer.error.code == BUSY_SNAPSHOT
+        assert answer.error.code == SQLITE_BUSY_SNAPSHOT
         _, of_a = await read(target, "SELECT list FROM a")
         assert not (await execute(target, "UPDATE c SET list = 1", reads=[of_a])).error.code
 

@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.errors import DatabaseNotFound, NoLeader, OutcomeUnknown, RequestTimeout
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.read_turns import ATTEMPTS_MAX
+from dqlite_py.replica.read_turns import MAX_READ_ATTEMPTS
 from dqlite_py.sql import keys, machine, pieces
 from dqlite_py.sql.keys import InvalidKey, KeyForgotten
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
@@ -165,7 +165,7 @@ def test_a_request_repeated_under_its_key_takes_effect_once(tmp_path: Path) -> N
 def test_a_key_that_may_have_been_forgotten_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keys, "KEPT_ENTRIES", 20)
+    monkeypatch.setattr(keys, "RETAINED_ENTRIES", 20)
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -258,14 +258,14 @@ def test_a_database_above_a_new_quota_is_read_and_shrinks_but_does_not_grow(tmp_
 def test_a_statement_has_limits_of_time_rows_and_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machine, "RESULT_BYTES_MAX", 10_000)
+    monkeypatch.setattr(machine, "MAX_RESULT_BYTES", 10_000)
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert (await query(leader, endless, max_rows=3))[0] == [1, 2, 3]
         assert (await execute(leader, endless)).error.name == "SQLITE_TOOBIG"
-        monkeypatch.setattr(pieces, "MEMORY_BYTES", 200_000)
+        monkeypatch.setattr(pieces, "MAX_BUFFER_BYTES", 200_000)
         rows, _ = await query(leader, f"{endless} LIMIT 50000")  # most of it from a file
         assert rows == list(range(1, 50_001))
         spooled = [path for path in leader.disk.files() if "/export/" in path]
@@ -289,7 +289,7 @@ def test_a_request_that_hits_a_bug_fails_without_stopping_the_leader(
             raise defect
 
         with monkeypatch.context() as broken:
-            broken.setattr(machine.values, "result", fail)
+            broken.setattr(machine.values, "encode_result", fail)
             refused = await execute(leader, "INSERT INTO t VALUES(1, 1)")
         assert refused.error.name == "SQLITE_INTERNAL"
         assert (await execute(leader, "INSERT INTO t VALUES(2, 2)")).version
@@ -299,14 +299,14 @@ def test_a_request_that_hits_a_bug_fails_without_stopping_the_leader(
     play_sql(tmp_path, scene)
 
 
-@pytest.mark.parametrize("interruptions", [ATTEMPTS_MAX - 1, ATTEMPTS_MAX])
+@pytest.mark.parametrize("interruptions", [MAX_READ_ATTEMPTS - 1, MAX_READ_ATTEMPTS])
 def test_a_query_that_is_restarted_too_often_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interruptions: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
-        hosted = leader.parts.databases.named(NAME)
+        hosted = leader.parts.databases.find_by_name(NAME)
         assert hosted is not None
         now_s = leader.clock(asyncio.get_running_loop()).now_s
         met = 0
@@ -324,7 +324,7 @@ def test_a_query_that_is_restarted_too_often_fails(
         )
         rows, head = await answer_to(leader, request)
         assert met == interruptions
-        if interruptions < ATTEMPTS_MAX:
+        if interruptions < MAX_READ_ATTEMPTS:
             assert rows == [20_000]
         else:
             assert head.error.name == "SQLITE_INTERRUPT"

@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.auth.refusals import UserEmpty
 from dqlite_py.auth.state import AuthState
-from dqlite_py.client.values import from_rows
+from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import short
 from tests.kit.sim_cluster import SimCluster
@@ -36,11 +36,11 @@ def play_sql(folder: Path, scene: Any) -> None:
 async def read(member: Any, sql: str = ALL, **fields: Any) -> pb.QueryResponse:
     assert isinstance(member, SqlReplica)
     fields = {"database": NAME, "packs_rows": True, "statement": statement(sql), **fields}
-    return await member.sql.read(pb.QueryRequest(**fields), None)
+    return await member.sql.query_unary(pb.QueryRequest(**fields), None)
 
 
 def rows(answer: pb.QueryResponse) -> list[Any]:
-    return [row[0] for row in from_rows(answer)]
+    return [row[0] for row in decode_rows(answer)]
 
 
 class Counted:
@@ -49,7 +49,7 @@ class Counted:
     def __init__(self, member: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         self.asked = self.answered = 0
         databases = member.replica.databases
-        read_now = databases.read_now
+        read_now = databases.read_inline
 
         def counting(*arguments: Any) -> Any:
             self.asked += 1
@@ -57,7 +57,7 @@ class Counted:
             self.answered += found is not None and found[0] is not None
             return found
 
-        monkeypatch.setattr(databases, "read_now", counting)
+        monkeypatch.setattr(databases, "read_inline", counting)
 
 
 @pytest.mark.parametrize("consistency", [pb.LOCAL, pb.LINEARIZABLE])
@@ -113,7 +113,7 @@ def test_a_slow_query_loses_its_eligibility_only_if_it_read_the_disk(
             short.resource, "getrusage", lambda _: SimpleNamespace(ru_inblock=next(blocks))
         )
         seconds = count()
-        monkeypatch.setattr(leader.sql._short, "_now_s", lambda: float(next(seconds)))
+        monkeypatch.setattr(leader.sql._inline, "_now_s", lambda: float(next(seconds)))
         await read(leader)
         counted = Counted(leader, monkeypatch)
         for _ in range(4):
@@ -236,7 +236,7 @@ def test_a_read_is_authorized_if_auth_is_enabled_during_its_barrier(
         asked = asyncio.ensure_future(read(old))
         await cluster.wait_for(lambda: counted.answered, "it has found the rows")
         assert not asked.done()
-        old.machine.auth._take(AuthState(enabled=True))  # as if the log entry had been applied
+        old.machine.auth._install(AuthState(enabled=True))  # as if the log entry had been applied
         cluster.network.heal()
         with pytest.raises(UserEmpty):
             await asked

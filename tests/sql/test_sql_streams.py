@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.client.values import from_rows
+from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import pieces
-from dqlite_py.sql.pieces import Pieces
+from dqlite_py.sql.pieces import ResultStream
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
@@ -33,9 +33,9 @@ def play_sql(folder: Path, scene: Any) -> None:
     play(folder, with_table, kind=SqlCluster)
 
 
-async def taken(found: Pieces) -> list[pb.QueryResponse]:
+async def taken(found: ResultStream) -> list[pb.QueryResponse]:
     try:
-        return [piece async for piece in found.pieces()]
+        return [piece async for piece in found.responses()]
     finally:
         found.close()
 
@@ -66,8 +66,8 @@ def test_the_first_chunk_is_small_and_carries_the_version(tmp_path: Path) -> Non
         assert rows_of(answer) == [(x, 1) for x in range(1, MANY + 1)]
         assert answer[0].version == version
         assert [column.name for column in answer[0].columns][:1] == ["x"]
-        assert answer[0].ByteSize() < pieces.FIRST_BYTES
-        assert max(len(piece.rows) for piece in answer) == pieces.MESSAGE_ROWS
+        assert answer[0].ByteSize() < pieces.FIRST_CHUNK_BYTES
+        assert max(len(piece.rows) for piece in answer) == pieces.MAX_MESSAGE_ROWS
 
     play_sql(tmp_path, scene)
 
@@ -87,7 +87,7 @@ def test_rows_are_packed_if_the_client_supports_it(tmp_path: Path) -> None:
             request = pb.QueryRequest(database=NAME, statement=statement(sql), packs_rows=True)
             answer = await taken(await leader.sql.query(request, None))
             assert not rows_of(answer)
-            assert [row for piece in answer for row in from_rows(piece)] == wanted
+            assert [row for piece in answer for row in decode_rows(piece)] == wanted
             assert answer[0].columns
 
     play_sql(tmp_path, scene)
@@ -103,7 +103,7 @@ def test_large_rows_are_not_in_memory_together(tmp_path: Path) -> None:
         assert isinstance(leader, SqlReplica)
         request = pb.QueryRequest(database=NAME, statement=statement(sql), packs_rows=True)
         answer = await taken(await leader.sql.query(request, None))
-        assert [row[0] for piece in answer for row in from_rows(piece)] == list(
+        assert [row[0] for piece in answer for row in decode_rows(piece)] == list(
             range(1, small + 21)
         )
         assert max(len(piece.packed_rows) for piece in answer) < 1_100_000
@@ -119,14 +119,16 @@ def test_a_short_result_comes_in_one_message(tmp_path: Path, packs_rows: bool) -
 
         async def read(sql: str, **fields: Any) -> pb.QueryResponse:
             fields = {"database": NAME, "packs_rows": packs_rows, **fields}
-            return await leader.sql.read(pb.QueryRequest(statement=statement(sql), **fields), None)
+            return await leader.sql.query_unary(
+                pb.QueryRequest(statement=statement(sql), **fields), None
+            )
 
         version = (await execute(leader, "INSERT INTO t VALUES(1, 'x'), (2, NULL)")).version
         answer = await read("SELECT * FROM t")
-        assert list(from_rows(answer)) == [(1, "x"), (2, None)]
+        assert list(decode_rows(answer)) == [(1, "x"), (2, None)]
         assert [column.name for column in answer.columns] == ["a", "b"]
         assert answer.version == version
-        assert list(from_rows(await read("SELECT a FROM t", max_rows=1))) == [(1,)]
+        assert list(decode_rows(await read("SELECT a FROM t", max_rows=1))) == [(1,)]
         assert (await read("SELECT missing FROM t")).error.message == "no such column: missing"
         assert (await read(ROWS)).unfinished
         assert (await read("SELECT 1", database="etcd")).unfinished
@@ -139,7 +141,7 @@ def test_no_row_is_sent_before_its_snapshot_is_committed(tmp_path: Path) -> None
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
         await execute(leader, "INSERT INTO t VALUES(1, 1)")
-        hosted = leader.parts.databases.named(NAME)
+        hosted = leader.parts.databases.find_by_name(NAME)
         assert hosted is not None
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
@@ -163,13 +165,13 @@ def test_a_stream_that_is_interrupted_after_sending_rows_ends_with_an_error(
         member = others_than(cluster, leader_of(cluster))[0]
         assert isinstance(member, SqlReplica)
         await execute(member, "INSERT INTO t VALUES(1, 1)")
-        hosted = member.parts.databases.named(NAME)
+        hosted = member.parts.databases.find_by_name(NAME)
         assert hosted is not None
         looks = 0
 
         def interrupt() -> None:
             nonlocal looks
-            looks += hosted.db.reads_under_way
+            looks += hosted.db.active_reads
             if looks == 5:
                 hosted.db.interrupt_readers()
 
@@ -190,7 +192,7 @@ def test_a_restarted_query_is_not_complete_just_because_its_first_run_was(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
-        hosted = leader.parts.databases.named(NAME)
+        hosted = leader.parts.databases.find_by_name(NAME)
         assert hosted is not None
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
@@ -199,7 +201,7 @@ def test_a_restarted_query_is_not_complete_just_because_its_first_run_was(
 
         def interrupt() -> None:
             nonlocal looks
-            looks += hosted.rollback_count > before and hosted.db.reads_under_way
+            looks += hosted.rollback_count > before and hosted.db.active_reads
             if looks == 5:
                 hosted.db.interrupt_readers()
 
@@ -220,17 +222,17 @@ def test_while_the_wal_is_full_rows_are_held_back_and_the_query_restarts(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
-        hosted = leader.parts.databases.named(NAME)
+        hosted = leader.parts.databases.find_by_name(NAME)
         assert hosted is not None
-        leader.parts.databases.room.clear()
+        leader.parts.databases.wal_capacity.clear()
         interrupted = 0
 
         def interrupt() -> None:
             nonlocal interrupted
             if not interrupted:
                 interrupted = hosted.db.interrupt_readers()
-            elif not leader.parts.databases.room.is_set():
-                leader.parts.databases.room.set()
+            elif not leader.parts.databases.wal_capacity.is_set():
+                leader.parts.databases.wal_capacity.set()
 
         while_it_runs(leader, monkeypatch, interrupt)
         answer = await taken(await leader.sql.query(LOCAL, None))
@@ -246,7 +248,7 @@ def test_a_query_cannot_run_ahead_of_its_client_without_limit(
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
 
     async def scene(cluster: SimCluster) -> None:
-        monkeypatch.setattr(pieces, "FILE_BYTES_MAX", 1_000_000)
+        monkeypatch.setattr(pieces, "MAX_SPOOL_BYTES", 1_000_000)
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
         request = pb.QueryRequest(database=NAME, statement=statement(endless))

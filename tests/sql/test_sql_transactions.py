@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.auth.state import AuthState
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import ENDED
+from dqlite_py.sqlite.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
     assert_identical,
@@ -46,7 +46,7 @@ def test_a_transaction_through_a_follower_is_like_one_of_sqlite(tmp_path: Path) 
         done = await talk.commit()
         assert not done.open
         assert (await query(follower, COUNT, consistency=pb.LOCAL)) == ([2], done.version)
-        assert (await talk.execute("SELECT 1")).error.code == ENDED
+        assert (await talk.execute("SELECT 1")).error.code == SQLITE_ABORT_ROLLBACK
         await assert_identical(cluster)
 
     play_sql(tmp_path, scene)
@@ -201,7 +201,7 @@ def test_a_statement_ends_when_the_transaction_is_over(tmp_path: Path) -> None:
         assert talk.open
         assert (await talk.execute("INSERT OR ROLLBACK INTO t VALUES(1, 1), (1, 1)")).error.code
         assert not talk.open
-        assert (await talk.commit()).error.code == ENDED
+        assert (await talk.commit()).error.code == SQLITE_ABORT_ROLLBACK
 
     play_sql(tmp_path, scene)
 
@@ -245,7 +245,7 @@ def test_a_transaction_does_not_outlive_its_leader(tmp_path: Path, cut_off: bool
         await cluster.wait_for(
             lambda: cluster.leader if cluster.leader is not old else None, "another leader"
         )
-        assert (await talk.execute(INSERT, (2,))).error.code == ENDED
+        assert (await talk.execute(INSERT, (2,))).error.code == SQLITE_ABORT_ROLLBACK
         assert not talk.open
         assert (await query(follower, COUNT))[0] == [0]
         cluster.network.heal()
@@ -269,7 +269,7 @@ def test_a_transaction_cancelled_while_queued_does_not_block_writers(
             return book.state
 
         with monkeypatch.context() as users:
-            users.setattr(book, "known", known)
+            users.setattr(book, "committed_state", known)
             waits = asyncio.ensure_future(second.begin())
             await asyncio.sleep(0.1)
             waits.cancel()

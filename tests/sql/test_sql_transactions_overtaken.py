@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.sqlite.statements import ENDED
+from dqlite_py.sqlite.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, play, slow_down
 from tests.kit.sql_cluster import NAME, SqlCluster, Talk, execute, query
@@ -44,7 +44,7 @@ def test_a_refused_statement_does_not_hide_that_the_transaction_is_over(
             assert answer.error.name == "SQLITE_CONSTRAINT_PRIMARYKEY"
         else:
             assert not answer.open
-            assert answer.error.code == ENDED
+            assert answer.error.code == SQLITE_ABORT_ROLLBACK
             cluster.network.heal()
         await others
         assert (await query(leader, "SELECT a FROM t"))[0] == [1, 3]

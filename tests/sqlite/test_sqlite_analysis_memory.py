@@ -14,30 +14,34 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.api.rqlite_load import Upload
+from dqlite_py.api.rqlite_load import UploadedBody
 from dqlite_py.backup import database_file
 from dqlite_py.client.dump import open_file
-from dqlite_py.http.grpc.service import Refused
-from dqlite_py.loop.aside import Aside
-from dqlite_py.sql.watchdog import watching
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.loop.aside import BoundedExecutor
+from dqlite_py.sql.watchdog import run_watchdog
 from dqlite_py.sqlite import excerpts
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.costs import CostlyCalls
-from dqlite_py.sqlite.parameters import Positional
-from dqlite_py.sqlite.statements import StatementError, Statements
+from dqlite_py.sqlite.parameters import PositionalStatement
+from dqlite_py.sqlite.statements import StatementError, StatementRunner
 
 BUDGET_BYTES = 16 << 20
 
 
 @pytest.fixture
 def small_budget() -> Iterator[None]:
-    with watching(BUDGET_BYTES, owns_process=True):
+    with run_watchdog(BUDGET_BYTES, owns_process=True):
         yield
 
 
 @pytest.mark.parametrize(
     "analyze",
-    [CostlyCalls, lambda sql: excerpts.with_checks(sql, ()), lambda sql: Positional.of(sql, bool)],
+    [
+        CostlyCalls,
+        lambda sql: excerpts.add_match_checks(sql, ()),
+        lambda sql: PositionalStatement.rewrite_if_needed(sql, bool),
+    ],
     ids=["costs", "excerpts", "parameters"],
 )
 def test_analysis_takes_few_bytes_for_each_token(analyze: Callable[[str], object]) -> None:
@@ -55,7 +59,7 @@ def test_analysis_takes_few_bytes_for_each_token(analyze: Callable[[str], object
 def test_comments_count_towards_the_size_of_a_schema() -> None:
     body = f"SELECT * FROM /* {'x' * 600_000} */ t"
     with closing(apsw.Connection(":memory:")) as connection:
-        statements = Statements(connection, is_late=bool, result_bytes_max=0)
+        statements = StatementRunner(connection, is_late=bool, max_result_bytes=0)
         statements.run(f"CREATE VIEW first AS {body}")
         with pytest.raises(StatementError, match=r"schema.*--sql-memory-limit"):
             statements.run(f"CREATE VIEW second AS {body}")
@@ -96,7 +100,7 @@ def test_dumping_a_copy_stays_within_the_budget(tmp_path: Path) -> None:
         for n in range(6):
             connection.execute(f"CREATE VIEW v{n + 1} AS SELECT a.x FROM v{n} a, v{n} b, v{n} c")
     apsw.memory_high_water(True)
-    with closing(database_file.SupervisedFile(lambda: open_file(path), bool)) as file:
+    with closing(database_file.SupervisedConnection(lambda: open_file(path), bool)) as file:
         with pytest.raises(StatementError, match="time or memory"):
             file.run(lambda: list(file.query("SELECT * FROM v6", ())))
         assert file.run(lambda: list(file.query("SELECT * FROM v0", ()))) == [(900,)]
@@ -106,17 +110,17 @@ def test_dumping_a_copy_stays_within_the_budget(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("small_budget")
 def test_long_statements_of_all_uploads_share_a_limit() -> None:
     sql = f"SELECT '{'a' * 7_000_000}';"
-    first, second = Upload(BytesIO(sql.encode())), Upload(BytesIO(sql.encode()))
+    first, second = UploadedBody(BytesIO(sql.encode())), UploadedBody(BytesIO(sql.encode()))
     try:
         assert list(first.statements()) == [sql]
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(GrpcError) as refused:
             list(second.statements())
         assert "other loads" in refused.value.text
-        first.release()
+        first.release_memory()
         assert list(second.statements()) == [sql]
     finally:
-        first.release()
-        second.release()
+        first.release_memory()
+        second.release_memory()
 
 
 def test_a_failed_statement_is_freed_without_the_garbage_collector() -> None:
@@ -128,11 +132,13 @@ def test_a_failed_statement_is_freed_without_the_garbage_collector() -> None:
 
         takers.add(take)
         with closing(apsw.Connection(":memory:")) as connection:
-            Statements(connection, is_late=bool, result_bytes_max=0).run("SELECT missing", (), take)
+            StatementRunner(connection, is_late=bool, max_result_bytes=0).run(
+                "SELECT missing", (), take
+            )
 
     async def scene() -> None:
         with suppress(StatementError):
-            await Aside(1).run(fail)
+            await BoundedExecutor(1).run(fail)
 
     gc.disable()
     try:

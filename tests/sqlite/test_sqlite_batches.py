@@ -179,7 +179,7 @@ def test_a_request_above_the_entry_limit_is_refused_before_commit(
     with pytest.raises(BatchTooLarge):
         execute(leader, insert(1), large, max_frames_bytes=200_000)
     assert leader.wal_bytes == follower.wal_bytes
-    assert not leader.speculative
+    assert not leader.has_speculation
     replicate(leader, [follower], insert(1), large)
     assert_equal(leader, follower)
     leader.close()
@@ -194,13 +194,13 @@ def test_the_entry_limit_counts_from_a_restarted_wal(database: Database) -> None
     for _ in range(2):
         outcome = execute(database, large, max_frames_bytes=200_000)
         assert [type(result) for result in outcome.results] == [RequestTooLarge]
-        assert not database.speculative
+        assert not database.has_speculation
     assert execute(database, large, max_frames_bytes=400_000).batch is not None
 
 
 def test_no_sql_runs_before_the_replay_is_done(tmp_path: Path) -> None:
     path = tmp_path / "one.sqlite"
-    path.write_bytes(Database.create_genesis(4096))
+    path.write_bytes(Database.create_empty_image(4096))
     database = Database(str(path), page_size=4096)
     with pytest.raises(InvariantBroken):
         execute(database, MAKE)
@@ -220,7 +220,7 @@ def test_a_refusal_keeps_its_own_class(database: Database) -> None:
 def run_bare(database: Database, counter: Counter, *inner: Job) -> list[Any]:
     jobs = [counter.job(job) for job in inner]
     outcome = database.execute_batch(
-        jobs, mark=counter.mark, restore=counter.restore, refuses_first=True
+        jobs, mark=counter.mark, restore=counter.restore, validates_before_writing=True
     )
     return [type(r) if isinstance(r, Exception) else r for r in outcome.results]
 
@@ -237,7 +237,7 @@ def savepoints_of(database: Database) -> list[str]:
         found.extend([text] if text.startswith("SAVEPOINT") else [])
         return True
 
-    opened = database._opened
+    opened = database._connections
     assert opened is not None
     opened.runner._connection.exec_trace = trace
     return found

@@ -13,11 +13,11 @@ from random import Random
 import pytest
 
 from dqlite_py.journal.undo_file import UndoFile
-from dqlite_py.replica.databases import put_back
+from dqlite_py.replica.databases import restore_undo_pages
 from dqlite_py.sqlite.database import BatchOutcome, Database
 from dqlite_py.sqlite.integrity import database_problems
-from dqlite_py.vfs.frames import Before, FrameBatch, encode
-from dqlite_py.vfs.sums import PageSums
+from dqlite_py.vfs.frames import FrameBatch, PreviousPageReader, encode
+from dqlite_py.vfs.sums import PageChecksums
 from tests.kit.dbfile import SimulatedMainFiles
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.replicated import HandClock, Workload, assert_equal, execute, image
@@ -37,18 +37,18 @@ class Member:
         self.files = SimulatedMainFiles(self.disk, str(scratch))
         self.disk.mkdir("/data")
         file = self.disk.open(FILE, create=True)
-        file.pwrite(Database.create_genesis(page_size), 0)
+        file.pwrite(Database.create_empty_image(page_size), 0)
         file.fdatasync()
         self.disk.sync_dir("/data")
         self.base = self.applied = 0
         self.open([])
 
     def open(self, log: list[bytes]) -> None:
-        self.undo, sums = UndoFile(self.disk, UNDO, self.page_size), PageSums(self.page_size)
-        put_back(self.disk, FILE, self.page_size, self.undo.images(self.base), sums)
+        self.undo, sums = UndoFile(self.disk, UNDO, self.page_size), PageChecksums(self.page_size)
+        restore_undo_pages(self.disk, FILE, self.page_size, self.undo.saved_pages(self.base), sums)
         self.database = Database(
             FILE, page_size=self.page_size, clock=HandClock(), open_main_file=self.files,
-            writer_cache_kib=64, sums=sums,
+            writer_cache_kib=64, checksums=sums,
         )  # fmt: skip
         self.applied = self.base
         self.catch_up(log)
@@ -62,7 +62,7 @@ class Member:
     def checkpoint(self, meanwhile: Callable[[], None]) -> None:
         base = self.applied
 
-        def save(pages: set[int], in_file: Before) -> None:
+        def save(pages: set[int], in_file: PreviousPageReader) -> None:
             self.undo.save(self.base, pages, in_file)
             meanwhile()
 

@@ -40,7 +40,7 @@ class OnDisk:
     def __init__(self, folder: Path) -> None:
         self.disk = SimulatedDisk(Random(1))
         file = self.disk.open(FILE, create=True)
-        file.pwrite(Database.create_genesis(4096), 0)
+        file.pwrite(Database.create_empty_image(4096), 0)
         file.fdatasync()
         self.files = SimulatedMainFiles(self.disk, str(folder))
         self.database = Database(FILE, page_size=4096, open_main_file=self.files)
@@ -122,10 +122,10 @@ def test_speculation_never_reaches_the_file(kept: OnDisk) -> None:
     committed = image(database)
     rewritten = execute(database, statement("UPDATE t SET b = randomblob(9000)"), INSERT)
     assert database.checkpoint().complete
-    assert database.speculative
+    assert database.has_speculation
     assert not database.restart_wal()
     chunks: list[bytes] = []
-    database.copy_image(chunks.append, 1 << 20)
+    database.copy_file(chunks.append, 1 << 20)
     assert b"".join(chunks) == committed
     with pytest.raises(InvariantBroken):
         database.checkpoint(rewritten.position)
@@ -139,11 +139,11 @@ def test_speculation_never_reaches_the_file(kept: OnDisk) -> None:
 def test_later_commits_stay_out_of_the_checkpoint(kept: OnDisk) -> None:
     database = kept.database
     kept.grow()
-    before, hold = image(database), database.hold()
+    before, hold = image(database), database.pin_committed()
     kept.grow()
     assert database.checkpoint(hold.position).complete
     chunks: list[bytes] = []
-    database.copy_image(chunks.append, 1 << 20)
+    database.copy_file(chunks.append, 1 << 20)
     assert b"".join(chunks) == before
     assert database.checkpoint(hold.position).complete  # the file already has all of that
     database.close()
@@ -152,7 +152,7 @@ def test_later_commits_stay_out_of_the_checkpoint(kept: OnDisk) -> None:
 def test_the_wal_keeps_one_image_per_page_unless_an_older_one_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(frames, "THINNED_FRAMES", 1)
+    monkeypatch.setattr(frames, "MIN_FRAMES_TO_PRUNE", 1)
     leader, follower = create(tmp_path, "leader"), create(tmp_path, "follower")
     change = statement("UPDATE t SET b=randomblob(20000)")
 
@@ -166,24 +166,24 @@ def test_the_wal_keeps_one_image_per_page_unless_an_older_one_is_needed(
     assert leader.wal_bytes < 6 * once, "a page that was given up counts a quarter"
     assert leader.read(database_problems) == []
 
-    before, hold = image(leader), leader.hold()
+    before, hold = image(leader), leader.pin_committed()
     reader = SlowReader(follower, stubborn=True)
-    superseded = follower._wal.superseded
+    superseded = follower._wal.superseded_frames
     go_on(4)
-    assert follower._wal.superseded == superseded
+    assert follower._wal.superseded_frames == superseded
     reader.end()
     assert leader.checkpoint(hold.position).complete
     chunks: list[bytes] = []
-    leader.copy_image(chunks.append, 1 << 20)
+    leader.copy_file(chunks.append, 1 << 20)
     assert b"".join(chunks) == before
     del hold
     go_on(2)
-    assert leader._wal.superseded, "nobody needs these any more"
+    assert leader._wal.superseded_frames, "nobody needs these any more"
     assert_equal(leader, follower)
     for each in (leader, follower):
         assert each.checkpoint().complete
         assert each.restart_wal()
-        assert each._wal.superseded == 0
+        assert each._wal.superseded_frames == 0
     assert_equal(leader, follower)
     leader.close()
     follower.close()
@@ -235,7 +235,7 @@ def test_restarting_the_wal_frees_its_memory(tmp_path: Path) -> None:
     before = image(database)
     assert database.restart_wal()
     assert database.wal_bytes == 0
-    assert not database.speculative
+    assert not database.has_speculation
     assert image(database) == before
     execute(database, INSERT)
     assert database.rollback_to_committed().max_frame == 0
@@ -268,13 +268,13 @@ def test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint(
 def test_pages_of_a_large_transaction_are_sorted_in_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checkpoint, "_SORTED_AT_ONCE", 3)
+    monkeypatch.setattr(checkpoint, "_SORT_CHUNK_FRAMES", 3)
     database = create(tmp_path, "one", writer_cache_kib=16)
     database.set_committed(execute(database, MAKE, *[INSERT] * 20).position)
     database.set_committed(execute(database, statement("DELETE FROM t WHERE a % 3")).position)
     assert database.checkpoint().complete
     chunks: list[bytes] = []
-    database.copy_image(chunks.append, 1 << 20)
+    database.copy_file(chunks.append, 1 << 20)
     assert b"".join(chunks) == image(database)
     database.close()
 
@@ -284,7 +284,7 @@ def test_an_image_is_copied_in_whole_pages(tmp_path: Path) -> None:
     database.set_committed(execute(database, MAKE, INSERT, INSERT).position)
     assert database.checkpoint().complete
     chunks: list[bytes] = []
-    assert database.copy_image(chunks.append, 3 * 4096 + 7) == database.size_bytes
+    assert database.copy_file(chunks.append, 3 * 4096 + 7) == database.size_bytes
     assert {len(chunk) for chunk in chunks[:-1]} == {3 * 4096}
     assert b"".join(chunks) == image(database)
     database.close()
@@ -294,7 +294,7 @@ def test_no_other_process_can_open_the_file(tmp_path: Path) -> None:
     database = create(tmp_path, "one")
     database.set_committed(execute(database, MAKE, INSERT).position)
     assert database.checkpoint().complete
-    assert database.copy_image(lambda _: None, 1 << 20)
+    assert database.copy_file(lambda _: None, 1 << 20)
     script = (
         f"import sqlite3; sqlite3.connect({database.path!r}, timeout=0).execute('select * from t')"
     )

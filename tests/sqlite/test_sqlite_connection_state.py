@@ -13,7 +13,7 @@ import pytest
 from dqlite_py import sqltext
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.statements import Result, StatementError, Statements
+from dqlite_py.sqlite.statements import ExecutionResult, StatementError, StatementRunner
 from tests.kit.replicated import create, execute
 from tests.sqlite.test_sqlite_statements import attempt
 
@@ -25,7 +25,7 @@ FAMILY = (
 )
 PLAIN = ConnectionState()
 ON, OFF = ConnectionState(foreign_keys=True), ConnectionState(foreign_keys=False)
-OLDER = ConnectionState(is_older=True)
+OLDER = ConnectionState(is_legacy_client=True)
 
 
 @pytest.fixture(params=[False, True], ids=["new", "older"])
@@ -136,7 +136,7 @@ def test_a_statement_and_its_triggers_each_see_their_own_changes(
         for one in (many, asks, asks):
             file.execute(one)
         expected = [file.execute(one).fetchall() for one in queries]
-    attempt(database, *sqltext.split(ASKING))
+    attempt(database, *sqltext.split_statements(ASKING))
     first = attempt(database, many, state=ConnectionState(total_changes=before))[0]
     attempt(database, "INSERT INTO parent VALUES(20), (21), (22), (23)")  # another client
     state = ConnectionState(changes=first.changes, total_changes=before + first.total_changes)
@@ -149,9 +149,11 @@ def test_a_statement_that_never_ran_does_not_affect_changes(database: Database) 
     attempt(database, "CREATE TABLE gone(n)", gone)
     attempt(database, "DROP TABLE gone", "INSERT INTO parent VALUES(20), (21), (22), (23)")
 
-    def job(session: Any) -> Result:
+    def job(session: Any) -> ExecutionResult:
         state = ConnectionState(changes=2)
-        running = Statements(session, is_late=bool, result_bytes_max=99, state=state, go_on=True)
+        running = StatementRunner(
+            session, is_late=bool, max_result_bytes=99, state=state, continue_on_error=True
+        )
         with pytest.raises(StatementError, match="no such table"):
             running.run(gone)
         return running.run("SELECT changes()")

@@ -19,8 +19,8 @@ def everyone(database: Database) -> list[apsw.Connection]:
     execute(database, found.append)
     database.read(found.append)
     database.read(found.append)
-    database.read_now(found.append)
-    assert database._opened is not None
+    database.read_inline(found.append)
+    assert database._connections is not None
     return found
 
 
@@ -53,8 +53,8 @@ def test_connections_can_be_opened_while_a_checkpoint_writes_the_first_page(tmp_
     class MainFile(apsw.VFSFile):
         def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
             if offset == 0:
-                database.rest()
-                database.wake()
+                database.close_idle_connections()
+                database.ensure_connections()
             super().xWrite(data, offset)
 
     def opened(name: Any, flags: list[int]) -> apsw.VFSFile:
@@ -91,7 +91,7 @@ def test_a_statement_is_compiled_once_whatever_is_bound_to_it(tmp_path: Path) ->
             connection.execute(newest, (b"%d" % number, number)).fetchall()
         connection.authorizer = None
 
-    database.read_now(query)
+    database.read_inline(query)
     assert len(compiled) == 1
     database.close()
 

@@ -17,7 +17,7 @@ import pytest
 from dqlite_py.errors import CorruptFile, DamagedPage, Fatal
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.integrity import database_problems
-from dqlite_py.vfs.sums import PageSums
+from dqlite_py.vfs.sums import PageChecksums
 from tests.kit.replicated import HandClock, create, execute, replicate, statement
 
 PAGE_BYTES = 512
@@ -48,7 +48,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Original:
     database.set_committed(database.position())
     assert database.checkpoint().complete
     database.close()
-    return Original(Path(database.path).read_bytes(), rows, tuple(database.sums.sums))
+    return Original(Path(database.path).read_bytes(), rows, tuple(database.checksums.checksums))
 
 
 def read(
@@ -57,8 +57,8 @@ def read(
     """Open a database with this file, and return its rows and its integrity problems."""
     path = folder / "damaged.sqlite"
     path.write_bytes(image)
-    known = PageSums(PAGE_BYTES, array("I", sums))
-    database = Database(str(path), page_size=PAGE_BYTES, clock=HandClock(), sums=known)
+    known = PageChecksums(PAGE_BYTES, array("I", sums))
+    database = Database(str(path), page_size=PAGE_BYTES, clock=HandClock(), checksums=known)
     try:
         database.open_sql(readers=1)
         rows = database.read(statement("SELECT * FROM t NOT INDEXED ORDER BY id"))
@@ -106,7 +106,7 @@ def test_pages_that_the_replay_restores_may_be_missing(tmp_path: Path) -> None:
     torn = tmp_path / "torn.sqlite"
     torn.write_bytes(whole[:PAGE_BYTES] + genesis[PAGE_BYTES:])
     again = Database(str(torn), page_size=PAGE_BYTES, clock=HandClock())
-    again.inject(outcome.batch)
+    again.inject_commit(outcome.batch)
     again.open_sql(readers=1)
     assert again.read(database_problems) == []
     again.close()
@@ -153,7 +153,7 @@ def test_flipped_bits_in_long_values_are_detected(tmp_path: Path, page_bytes: in
     execute(database, statement("CREATE TABLE t(v)"), statement("INSERT INTO t VALUES(?)", [blob]))
     database.set_committed(database.position())
     assert database.checkpoint().complete
-    known = array("I", database.sums.sums)
+    known = array("I", database.checksums.checksums)
     database.close()
     path = Path(database.path)
     image = path.read_bytes()
@@ -162,7 +162,7 @@ def test_flipped_bits_in_long_values_are_detected(tmp_path: Path, page_bytes: in
         damaged[image.index(at)] ^= 1
         path.write_bytes(damaged)
         again = Database(
-            str(path), page_size=page_bytes, sums=PageSums(page_bytes, array("I", known))
+            str(path), page_size=page_bytes, checksums=PageChecksums(page_bytes, array("I", known))
         )
         with pytest.raises(DamagedPage):
             again.open_sql(readers=1)
@@ -171,11 +171,11 @@ def test_flipped_bits_in_long_values_are_detected(tmp_path: Path, page_bytes: in
 
 
 def test_checksums_of_truncated_pages_are_also_dropped_on_disk() -> None:
-    sums = PageSums(PAGE_BYTES, array("I", [1, 2, 3, 4, 5]))
-    sums.cut(2)
-    sums.note(5, 6)
-    assert sums.unsaved == {3, 4, 5}
-    assert list(sums.sums) == [1, 2, 0, 0, 6]
+    sums = PageChecksums(PAGE_BYTES, array("I", [1, 2, 3, 4, 5]))
+    sums.truncate(2)
+    sums.set_checksum(5, 6)
+    assert sums.unsaved_pages == {3, 4, 5}
+    assert list(sums.checksums) == [1, 2, 0, 0, 6]
 
 
 def test_a_retained_open_error_keeps_no_connection_open(
@@ -197,7 +197,7 @@ def test_a_retained_open_error_keeps_no_connection_open(
         str(path),
         page_size=PAGE_BYTES,
         clock=HandClock(),
-        sums=PageSums(PAGE_BYTES, whole.sums.sums),
+        checksums=PageChecksums(PAGE_BYTES, whole.checksums.checksums),
     )
     with pytest.raises(DamagedPage) as kept:
         database.open_sql(readers=2)
@@ -222,10 +222,10 @@ def test_a_damaged_page_is_not_copied(original: Original, tmp_path: Path) -> Non
     image[-1] ^= 1
     path = tmp_path / "damaged.sqlite"
     path.write_bytes(image)
-    known = PageSums(PAGE_BYTES, array("I", original.sums))
-    database = Database(str(path), page_size=PAGE_BYTES, sums=known)
+    known = PageChecksums(PAGE_BYTES, array("I", original.sums))
+    database = Database(str(path), page_size=PAGE_BYTES, checksums=known)
     with pytest.raises(DamagedPage):
-        database.copy_image(lambda _: None, 16 * PAGE_BYTES)
+        database.copy_file(lambda _: None, 16 * PAGE_BYTES)
     database.close()
 
 

@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.errors import ReadInterrupted
 from dqlite_py.sqlite import readers
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.statements import look
+from dqlite_py.sqlite.statements import run_direct_query
 
 ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT count(*) FROM n"
 
@@ -27,14 +27,14 @@ class RealClock:
 def test_an_endless_query_falls_back_to_the_member_which_refuses_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(readers, "ALONE_S_MAX", 0.1)
+    monkeypatch.setattr(readers, "MAX_SINGLE_STATEMENT_S", 0.1)
     path = tmp_path / "one.sqlite"
-    path.write_bytes(Database.create_genesis(4096))
+    path.write_bytes(Database.create_empty_image(4096))
     database = Database(str(path), page_size=4096, clock=RealClock())
     database.open_sql(readers=1)
     with pytest.raises(ReadInterrupted):
-        database.read_statement(partial(look, sql=ENDLESS, parameters=()))
-    found = database.read_statement(partial(look, sql="SELECT 1", parameters=()))
+        database.read_statement(partial(run_direct_query, sql=ENDLESS, parameters=()))
+    found = database.read_statement(partial(run_direct_query, sql="SELECT 1", parameters=()))
     assert found is not None
     assert found.rows == [(1,)]
     database.close()

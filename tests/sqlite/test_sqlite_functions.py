@@ -11,9 +11,9 @@ import apsw
 import pytest
 
 from dqlite_py.sqlite import functions
-from dqlite_py.sqlite.guard import Guard
-from dqlite_py.sqlite.lending import Lending
-from dqlite_py.sqlite.statements import StatementError, Statements, look
+from dqlite_py.sqlite.guard import Authorizer
+from dqlite_py.sqlite.lending import AppFunctions
+from dqlite_py.sqlite.statements import StatementError, StatementRunner, run_direct_query
 from tests.kit.requirements import require_module
 
 MOMENTS = ["2026-03-29 02:30:00", "2024-12-30 23:59:59.123456", "1999-01-03", "0999-05-06 07:08:09"]
@@ -33,13 +33,13 @@ def djangos() -> Iterator[sqlite3.Connection]:
 
 
 @pytest.fixture
-def ours() -> Iterator[Statements]:
+def ours() -> Iterator[StatementRunner]:
     connection = apsw.Connection(":memory:")
-    yield Statements(connection, is_late=lambda: False, result_bytes_max=64 << 20)
+    yield StatementRunner(connection, is_late=lambda: False, max_result_bytes=64 << 20)
     connection.close(True)
 
 
-def compare(djangos: sqlite3.Connection, ours: Statements, calls: Any) -> None:
+def compare(djangos: sqlite3.Connection, ours: StatementRunner, calls: Any) -> None:
     for name, arguments in calls:
         marks = ", ".join("?" * len(arguments))
         sql = f"SELECT {name}({marks})"
@@ -50,7 +50,7 @@ def compare(djangos: sqlite3.Connection, ours: Statements, calls: Any) -> None:
         assert ours.run(sql, [arguments]).rows == expected, (name, arguments)
 
 
-def test_extracting_parts_of_timestamps(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_extracting_parts_of_timestamps(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
     parts = [*DATES, *TIMES, "week_day", "iso_week_day", "iso_year"]
     compare(djangos, ours, (("django_date_extract", pair) for pair in product(parts, MOMENTS)))
     texts = [None, "no time", *MOMENTS]
@@ -60,7 +60,7 @@ def test_extracting_parts_of_timestamps(djangos: sqlite3.Connection, ours: State
     compare(djangos, ours, (("django_time_extract", one) for one in product(TIMES, clocks)))
 
 
-def test_truncating_timestamps(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_truncating_timestamps(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
     texts = [None, "no time", *MOMENTS]
     for name, parts in (
         ("django_date_trunc", DATES),
@@ -73,7 +73,7 @@ def test_truncating_timestamps(djangos: sqlite3.Connection, ours: Statements) ->
         compare(djangos, ours, ((name, (text, *zone)) for text, zone in product(texts, ZONES)))
 
 
-def test_arithmetic_with_timestamps(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_arithmetic_with_timestamps(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
     pairs = [(one, other) for one, other in product([*MOMENTS[:2], None], repeat=2)]
     compare(djangos, ours, (("django_timestamp_diff", pair) for pair in pairs))
     clocks = ["10:20:30", "23:59:59.5", None]
@@ -84,7 +84,7 @@ def test_arithmetic_with_timestamps(djangos: sqlite3.Connection, ours: Statement
     compare(djangos, ours, (("django_format_dtdelta", one) for one in sums))
 
 
-def test_texts_and_numbers(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_texts_and_numbers(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
     for name in ("lpad", "rpad"):
         calls = product(["", "añb", None], [0, 2, 7], ["xyz", "", None])
         compare(djangos, ours, ((name, one) for one in calls))
@@ -95,14 +95,14 @@ def test_texts_and_numbers(djangos: sqlite3.Connection, ours: Statements) -> Non
     compare(djangos, ours, [("bitxor", (12, 10)), ("bitxor", (None, 1)), ("cot", (0.5,))])
 
 
-def test_regular_expressions(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_regular_expressions(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
     patterns = ["^a.c$", "(?i)AÑ", "b+|x", r"\d{3}", "", None]
     texts = ["abc", "xañb", "4711", 4711, "", None]
     compare(djangos, ours, (("regexp", pair) for pair in product(patterns, texts)))
     assert ours.run("SELECT 'abc' REGEXP 'b'").rows == [(1,)]
 
 
-def test_aggregates(djangos: sqlite3.Connection, ours: Statements) -> None:
+def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
     values = "WITH t(x) AS (VALUES (2), (4.5), (-1), (1e3))"
     for name in ("stddev_pop", "stddev_samp", "var_pop", "var_samp"):
         ((expected,),) = djangos.execute(f"{values} SELECT {name}(x) FROM t").fetchall()
@@ -147,7 +147,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: Statements) -> None:
     ],
 )
 def test_a_failing_function_fails_only_its_statement(
-    ours: Statements, sql: str, reason: str
+    ours: StatementRunner, sql: str, reason: str
 ) -> None:
     require_module("re2")
     with pytest.raises(StatementError) as caught:
@@ -159,7 +159,7 @@ def test_a_failing_function_fails_only_its_statement(
 def test_a_search_ends_with_its_statement() -> None:
     require_module("re2")
     connection, searched = apsw.Connection(":memory:"), []
-    late = Statements(connection, is_late=lambda: len(searched) > 3, result_bytes_max=1 << 20)
+    late = StatementRunner(connection, is_late=lambda: len(searched) > 3, max_result_bytes=1 << 20)
     connection.create_scalar_function("seen", lambda text: searched.append(text) or text, 1)
     rows = "WITH t(x) AS (VALUES (1), (2), (3), (4), (5), (6)) SELECT x FROM t"
     with pytest.raises(StatementError, match="took too long"):
@@ -170,16 +170,16 @@ def test_a_search_ends_with_its_statement() -> None:
 
 def test_regular_expressions_never_run_on_the_event_loop() -> None:
     connection = apsw.Connection(":memory:")
-    assert look(connection, "SELECT 'a' REGEXP 'a'", (), is_late=lambda: False) is None
-    assert look(connection, "SELECT md5('a')", (), is_late=lambda: False) is not None
+    assert run_direct_query(connection, "SELECT 'a' REGEXP 'a'", (), is_late=lambda: False) is None
+    assert run_direct_query(connection, "SELECT md5('a')", (), is_late=lambda: False) is not None
     connection.close(True)
 
 
 def test_an_application_function_of_the_same_name_overrides_for_one_query() -> None:
-    connection, lending = apsw.Connection(":memory:"), Lending()
-    Guard.of(connection)
-    lending.function("MD5", 1, lambda _: "mine", deterministic=True)
-    with lending.lent(connection):
+    connection, lending = apsw.Connection(":memory:"), AppFunctions()
+    Authorizer.for_connection(connection)
+    lending.set_function("MD5", 1, lambda _: "mine", deterministic=True)
+    with lending.installed_on(connection):
         assert connection.execute("SELECT md5('a')").fetchall() == [("mine",)]
     assert connection.execute("SELECT length(md5('a'))").fetchall() == [(32,)]
     connection.close(True)
@@ -188,7 +188,7 @@ def test_an_application_function_of_the_same_name_overrides_for_one_query() -> N
 def test_the_functions_are_not_allowed_in_a_schema() -> None:
     connection = apsw.Connection(":memory:")
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)  # as in ``connections``
-    functions.register(connection, Guard.of(connection))
+    functions.register_functions(connection, Authorizer.for_connection(connection))
     connection.execute("CREATE TABLE t(x)")
     for sql in ("CREATE INDEX i ON t(md5(x))", "CREATE TABLE u(x, y AS (md5(x)) STORED)"):
         with pytest.raises(apsw.SQLError, match="unsafe use of md5"):

@@ -13,15 +13,20 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.sql.limits import Work
-from dqlite_py.sql.watchdog import watching
+from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sql.watchdog import run_watchdog
 from dqlite_py.sqlite import change_log, temporary_files
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.statements import Result, StatementError, Statements, look
-from dqlite_py.sqlite.supervisor import SUPERVISOR, StopReason
+from dqlite_py.sqlite.statements import (
+    ExecutionResult,
+    StatementError,
+    StatementRunner,
+    run_direct_query,
+)
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StopReason
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.memory import available_bytes
+from dqlite_py.system.memory import memory_limit_bytes
 from tests.kit import hostile_sql
 from tests.kit.replicated import create, execute, statement
 
@@ -33,26 +38,28 @@ SORT = f"""{hostile_sql.ENDLESS} SELECT count(*) FROM (
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[Database]:
     opened = create(tmp_path, "app")
-    with watching(BUDGET_BYTES + apsw.memory_used(), owns_process=True):
+    with run_watchdog(BUDGET_BYTES + apsw.memory_used(), owns_process=True):
         yield opened
     opened.close()
     assert apsw.hard_heap_limit(-1) == 0
 
 
-def run(session: Any, sql: str, parameters: Any = (), limit_s: float = 30.0) -> Result:
-    work = Work(0, limit_s)
-    work.begin()
-    statements = Statements(
-        session, is_late=work.is_over, deadline=work, result_bytes_max=1 << 20, may_write=True
+def run(session: Any, sql: str, parameters: Any = (), limit_s: float = 30.0) -> ExecutionResult:
+    work = CpuDeadline(0, limit_s)
+    work.start()
+    statements = StatementRunner(
+        session, is_late=work.is_expired, deadline=work, max_result_bytes=1 << 20, may_write=True
     )
     return statements.run(sql, [parameters])
 
 
-def write(database: Database, sql: str, parameters: Any = (), limit_s: float = 30.0) -> Result:
+def write(
+    database: Database, sql: str, parameters: Any = (), limit_s: float = 30.0
+) -> ExecutionResult:
     (result,) = execute(database, lambda session: run(session, sql, parameters, limit_s)).results
     if isinstance(result, Exception):
         raise result
-    assert isinstance(result, Result)
+    assert isinstance(result, ExecutionResult)
     return result
 
 
@@ -76,12 +83,14 @@ def test_a_hostile_statement_ends_within_the_budget(
     with suppress(StatementError):
         write(database, f"INSERT INTO sink SELECT 1 FROM ({hostile.sql})", hostile.parameters, 0.1)
     if len(hostile.sql) < 4096:
-        database.read_now(
-            lambda session: look(session, hostile.sql, hostile.parameters, is_late=bool),
+        database.read_inline(
+            lambda session: run_direct_query(
+                session, hostile.sql, hostile.parameters, is_late=bool
+            ),
             is_one_statement=True,
         )
-    assert apsw.memory_high_water(False) <= SUPERVISOR.budget_bytes * 3 // 2
-    assert not SUPERVISOR.running
+    assert apsw.memory_high_water(False) <= STATEMENT_SUPERVISOR.budget_bytes * 3 // 2
+    assert not STATEMENT_SUPERVISOR.running
     assert write(database, "SELECT length(hex(zeroblob(1000000))), x FROM item").rows == [(2e6, 1)]
 
 
@@ -89,7 +98,7 @@ def test_an_expression_without_a_jump_is_stopped_halfway(database: Database) -> 
     reached: list[bool] = []
     calls = " + ".join(["length(randomblob(4000000))"] * 500)
 
-    def query(session: Any) -> Result:
+    def query(session: Any) -> ExecutionResult:
         session.create_scalar_function("reach_end", lambda: reached.append(True), 0)
         return run(session, f"SELECT {calls} + reach_end()", limit_s=0.02)
 
@@ -102,10 +111,10 @@ def test_a_stopped_write_has_no_effect_even_if_sqlite_finishes_it(database: Data
     write(database, "CREATE TABLE late(a)")
 
     def stop() -> None:
-        (execution,) = SUPERVISOR.running
+        (execution,) = STATEMENT_SUPERVISOR.running
         execution.stop(StopReason.TIME)
 
-    def insert(session: Any) -> Result:
+    def insert(session: Any) -> ExecutionResult:
         session.create_scalar_function("stop", stop, 0)
         return run(session, "INSERT INTO late VALUES (stop())")
 
@@ -123,22 +132,22 @@ def test_the_servers_own_statements_compile_no_view(database: Database) -> None:
     apsw.memory_high_water(True)
 
     def job(session: Any) -> None:
-        change_log.switch(session, 1 << 20, 1)
-        statements = Statements(session, is_late=bool, result_bytes_max=0, may_write=True)
+        change_log.set_retention(session, 1 << 20, 1)
+        statements = StatementRunner(session, is_late=bool, max_result_bytes=0, may_write=True)
         with pytest.raises(StatementError, match="virtual table"):
             statements.write_blob("text_data", "block", 1, 0, b"")
         assert apsw.memory_high_water(False) - apsw.memory_used() < 4 << 20
         insert = "INSERT INTO v0 SELECT x + x + x + x FROM v9"
         with pytest.raises(StatementError, match="too much memory"):
             statements.run(insert)
-        statements.compiles(insert)
+        statements.last_statement_compiles(insert)
 
     assert execute(database, job).results == [None]
-    assert apsw.memory_high_water(False) <= SUPERVISOR.budget_bytes * 3 // 2
+    assert apsw.memory_high_water(False) <= STATEMENT_SUPERVISOR.budget_bytes * 3 // 2
 
 
 def test_a_view_that_is_redefined_gets_new_limits(database: Database) -> None:
-    def query() -> Result:
+    def query() -> ExecutionResult:
         return database.read(lambda session: run(session, "SELECT * FROM outer_view"))
 
     write(database, "CREATE VIEW outer_view AS SELECT 1")
@@ -163,13 +172,13 @@ def test_the_servers_statements_succeed_while_users_fill_the_heap(
             for size_bytes in sizes:
                 query = "SELECT length(printf('%.*c', ?, 'a'))"
                 job = statement(f"INSERT INTO kv {query}", (size_bytes,))
-                assert execute(keys, job, refuses_first=True).results == [[]]
+                assert execute(keys, job, validates_before_writing=True).results == [[]]
                 assert execute(keys, job).results == [[]]
-                for read in (keys.read, keys.read_now):
+                for read in (keys.read, keys.read_inline):
                     assert read(statement(query, (size_bytes,))) == [(size_bytes,)]
             list(rows)
 
-        statements = Statements(session, is_late=bool, result_bytes_max=0)
+        statements = StatementRunner(session, is_late=bool, max_result_bytes=0)
         statements.run("SELECT randomblob(?)", [(BUDGET_BYTES * 15 // 16,)], meanwhile)
 
     with pytest.raises(StatementError, match=r"too much memory|a row of the result"):
@@ -241,7 +250,7 @@ def test_temporary_files_are_in_their_directory_and_fail_only_statements(
             attempt()
         assert refused.value.name == "SQLITE_FULL"
     free[0] = True
-    monkeypatch.setattr(temporary_files, "TEMPORARY_BYTES_MAX", 2 << 20)
+    monkeypatch.setattr(temporary_files, "MAX_TEMPORARY_BYTES", 2 << 20)
     with pytest.raises(StatementError, match="too much room"):
         write(database, SORT)
     assert write(database, SORT.replace("8000", "100")).rows == [(100,)]
@@ -257,9 +266,9 @@ def test_temporary_files_are_in_their_directory_and_fail_only_statements(
     ],
 )
 def test_the_lowest_cgroup_limit_counts(tmp_path: Path, cgroup: str, files: dict[str, str]) -> None:
-    assert available_bytes(str(tmp_path)) > 1 << 20
+    assert memory_limit_bytes(str(tmp_path)) > 1 << 20
     paths = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in {**paths, "proc/self/cgroup": cgroup}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert available_bytes(str(tmp_path)) == 1000
+    assert memory_limit_bytes(str(tmp_path)) == 1000

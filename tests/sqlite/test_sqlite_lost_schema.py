@@ -22,12 +22,12 @@ def test_a_rolled_back_column_is_not_found_under_the_same_schema_cookie(
     assert execute(leader, query).results == [[(1, 2)]]
     for _ in range(2):  # once for each connection of the pool
         assert leader.read(query) == [(1, 2)]
-    assert leader.read_now(query) == [(1, 2)]
+    assert leader.read_inline(query) == [(1, 2)]
     leader.rollback_to_committed()
     make, fill = statement("CREATE TABLE z(b, c)"), statement("INSERT INTO z VALUES('B', 'C')")
     replicate(leader, [follower], make, fill)
     assert leader.read(cookie) == before  # so SQLite cannot distinguish the two schemas
-    for read in (leader.read, leader.read, leader.read_now):
+    for read in (leader.read, leader.read, leader.read_inline):
         with pytest.raises(StatementFailed, match="no such column: a"):
             read(query)
     (refused,) = execute(leader, query).results

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.sqlite.matching import TEXT_CHARS_MAX, with_indexes
+from dqlite_py.sqlite.matching import MAX_REWRITTEN_CHARS, rewrite_indexed_expressions
 
 
 class Table:
@@ -21,7 +21,7 @@ class Other:
 
 def found(sql: str) -> str:
     tables: Any = {"kv": Table(), "kv_at": Table(), "leases": Other()}
-    changed = with_indexes(sql, tables)
+    changed = rewrite_indexed_expressions(sql, tables)
     assert len(changed) == len(sql)
     return " ".join(changed.split())
 
@@ -73,7 +73,7 @@ def test_an_indexed_expression_is_found(sql: str, expected: str) -> None:
         "SELECT * FROM kv WHERE lower(",
         "SELECT * FROM kv WHERE value",
         ")) lower(key",
-        "SELECT * FROM kv WHERE lower(key) = 1" + " " * TEXT_CHARS_MAX,
+        "SELECT * FROM kv WHERE lower(key) = 1" + " " * MAX_REWRITTEN_CHARS,
         "",
     ],
 )

@@ -10,8 +10,8 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.sqlite.statements import StatementError, Statements
-from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.statements import StatementError, StatementRunner
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 
 TERMS = " UNION ALL SELECT 1" * 498
 ROWS = ", (random())" * 3100
@@ -24,7 +24,7 @@ def connection() -> Iterator[apsw.Connection]:
 
 
 def run(connection: apsw.Connection, sql: str, parameters: Any = ()) -> list[Any]:
-    statements = Statements(connection, is_late=bool, result_bytes_max=1 << 30)
+    statements = StatementRunner(connection, is_late=bool, max_result_bytes=1 << 30)
     return statements.run(sql, [parameters]).rows
 
 
@@ -92,7 +92,7 @@ def test_a_deep_schema_of_an_earlier_release_stays_usable(connection: apsw.Conne
 
 def test_a_wide_table_can_be_searched_with_a_large_parameter(connection: apsw.Connection) -> None:
     columns = [f"c{number}" for number in range(300)]
-    large = "p" * (SUPERVISOR.budget_bytes // 200)
+    large = "p" * (STATEMENT_SUPERVISOR.budget_bytes // 200)
     run(connection, f"CREATE TABLE wide({', '.join(columns)})")
     run(connection, "INSERT INTO wide(c0) VALUES('a')")
     search = "SELECT * FROM wide WHERE c0 < ?1"

@@ -20,7 +20,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.integrity import database_problems
-from dqlite_py.sqlite.readers import Stop
+from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.vfs.frames import FrameBatch
 from tests.kit.replicated import HandClock, assert_equal, create, execute, replicate, statement
 
@@ -125,7 +125,7 @@ def test_readers_racing_injection_see_whole_commits_in_order(tmp_path: Path) -> 
     racers = [Racer(follower, stop) for _ in range(2)]
     checkpoints = Checkpoints(follower, stop)
     for batch in batches:
-        follower.inject(batch)
+        follower.inject_commit(batch)
     stop.set()
     for thread in (*(racer.thread for racer in racers), checkpoints.thread):
         thread.join(10)
@@ -134,7 +134,7 @@ def test_readers_racing_injection_see_whole_commits_in_order(tmp_path: Path) -> 
     assert checkpoints.wrong == []
     assert checkpoints.complete > 0
     assert sum(racer.reads for racer in racers) > 100
-    assert follower._wal.recoveries == 0
+    assert follower._wal.recovery_count == 0
     assert follower.read(statement("SELECT n FROM p")) == [(count,)]
     assert_equal(leader, follower)
     leader.close()
@@ -167,7 +167,7 @@ def test_pausing_refuses_all_reads_except_the_event_loops(database: Database) ->
     database.pause_readers()
     with pytest.raises(ReadInterrupted):
         database.read(SELECT)
-    assert database.read_now(SELECT) == [(0,)]
+    assert database.read_inline(SELECT) == [(0,)]
     database.resume_readers()
     assert database.read(SELECT) == [(0,)]
 
@@ -229,7 +229,7 @@ ENDLESS = statement(
 
 
 def test_a_running_query_ends_when_it_is_cancelled(database: Database) -> None:
-    stop, begun = Stop(), Event()
+    stop, begun = ReadCancellation(), Event()
     ends: list[BaseException] = []
 
     def read() -> None:
@@ -241,16 +241,16 @@ def test_a_running_query_ends_when_it_is_cancelled(database: Database) -> None:
     thread = Thread(target=read)
     thread.start()
     assert begun.wait(10)
-    assert database.reads_under_way == 1
-    stop.wanted = True
+    assert database.active_reads == 1
+    stop.cancelled = True
     thread.join(10)
     assert len(ends) == 1
-    assert database.reads_under_way == 0
+    assert database.active_reads == 0
     assert database.read(SELECT) == [(0,)], "the connection is as before"
 
 
 def test_a_cancelled_query_does_not_begin(database: Database) -> None:
-    stop = Stop()
-    stop.wanted = True
+    stop = ReadCancellation()
+    stop.cancelled = True
     with pytest.raises(ReadInterrupted):
         database.read(ENDLESS, stop=stop)

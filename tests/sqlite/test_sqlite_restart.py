@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import ReadInterrupted
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.readers import Stop
+from dqlite_py.sqlite.readers import ReadCancellation
 from tests.kit.replicated import assert_equal, create, is_checkpointed, replicate, statement
 from tests.kit.slow_reader import SlowReader
 
@@ -60,8 +60,8 @@ def test_a_protected_read_is_interrupted_only_when_all_reads_are(
     pair: tuple[Database, Database],
 ) -> None:
     database, _ = pair
-    stop = Stop()
-    stop.spared = True
+    stop = ReadCancellation()
+    stop.is_protected = True
     count = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n LIMIT 9)"
 
     def look(session: apsw.Connection, older_than_s: float) -> list[Any]:

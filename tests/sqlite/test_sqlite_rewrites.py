@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.sqlite import bounded_functions
-from dqlite_py.sqlite.statements import StatementError, Statements
+from dqlite_py.sqlite.statements import StatementError, StatementRunner
 
 Pair = tuple[apsw.Connection, apsw.Connection]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))]
@@ -28,7 +28,7 @@ def pair() -> Iterator[Pair]:
 
 
 def run(connection: apsw.Connection, sql: str, parameters: Any = ()) -> Any:
-    statements = Statements(connection, is_late=bool, result_bytes_max=1 << 30)
+    statements = StatementRunner(connection, is_late=bool, max_result_bytes=1 << 30)
     return statements.run(sql, [parameters])
 
 
@@ -69,7 +69,7 @@ def test_replaced_functions_equal_sqlites_own(
         monkeypatch.setattr(bounded_functions, "_INLINE_PRODUCT", 0)
     random = Random(seed)
     for _ in range(1500):
-        name = random.choice(sorted(bounded_functions.NAMES))
+        name = random.choice(sorted(bounded_functions.FUNCTION_NAMES))
         values = [value(random) for _ in range(3 if name == "replace" else 2)]
         if isinstance(values[0], str | bytes) and random.random() < 0.5:
             values[1] = values[0][random.randint(-3, 1) :][: random.randint(1, 3)]
@@ -77,7 +77,7 @@ def test_replaced_functions_equal_sqlites_own(
         source = ", ".join(f"? AS {column}" for column in "abc"[: len(values)])
         assert_same(pair, f"SELECT {call} FROM (SELECT {source})", values)
     replaced = pair[0].execute("SELECT name FROM pragma_function_list WHERE NOT builtin")
-    assert {name for (name,) in replaced} >= bounded_functions.NAMES
+    assert {name for (name,) in replaced} >= bounded_functions.FUNCTION_NAMES
 
 
 def test_calls_with_short_constants_keep_sqlites_own_functions(pair: Pair) -> None:
@@ -86,7 +86,7 @@ def test_calls_with_short_constants_keep_sqlites_own_functions(pair: Pair) -> No
         FROM (SELECT printf('%.*c', 4000000, 'a') AS x)"""
     assert_same(pair, sql, {"old": "b", "patch": '{"a": 1}'})
     replaced = pair[0].execute("SELECT name FROM pragma_function_list WHERE NOT builtin")
-    assert bounded_functions.NAMES.isdisjoint(name for (name,) in replaced)
+    assert bounded_functions.FUNCTION_NAMES.isdisjoint(name for (name,) in replaced)
 
 
 def test_long_needles_and_patterns_work(pair: Pair) -> None:

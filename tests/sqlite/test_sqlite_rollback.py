@@ -41,10 +41,10 @@ def test_rollback_restores_the_committed_bytes(pair: tuple[Database, Database]) 
     before = image(leader)
     for _ in range(5):
         execute(leader, INSERT, statement("CREATE INDEX IF NOT EXISTS i ON t(b)"))
-    assert leader.speculative
+    assert leader.has_speculation
     assert image(leader) != before
     assert leader.rollback_to_committed() == leader.position()
-    assert not leader.speculative
+    assert not leader.has_speculation
     assert image(leader) == before
     assert_equal(leader, follower)
 
@@ -55,7 +55,7 @@ def test_only_uncommitted_frames_are_rolled_back(pair: tuple[Database, Database]
     assert first.batch is not None
     assert second.batch is not None
     leader.set_committed(first.position)
-    follower.inject(travelled(first.batch))
+    follower.inject_commit(travelled(first.batch))
     leader.rollback_to_committed()
     assert_equal(leader, follower)
 
@@ -66,9 +66,9 @@ def test_pages_are_injected_only_without_speculation(pair: tuple[Database, Datab
     assert batch is not None
     execute(follower, INSERT)
     with pytest.raises(InvariantBroken):
-        follower.inject(batch)
+        follower.inject_commit(batch)
     follower.rollback_to_committed()
-    follower.inject(batch)
+    follower.inject_commit(batch)
     leader.set_committed(leader.position())
     assert_equal(leader, follower)
 
@@ -107,7 +107,7 @@ def test_a_reader_that_cannot_be_interrupted_blocks_the_rollback(
         with pytest.raises(ReadInterrupted):  # new reads must not see the state being rolled back
             leader.read(statement("SELECT 1"))
     reader.end()
-    assert leader.speculative
+    assert leader.has_speculation
     leader.rollback_to_committed()
     assert leader.read(statement("SELECT count(*) FROM t")) == [(1,)]
     assert_equal(leader, follower)
@@ -140,7 +140,7 @@ def test_a_statement_prepared_on_lost_schema_is_never_used(
     execute(leader, query)
     for _ in range(2):  # once for each connection of the pool
         assert leader.read(query) == [(1, 2)]
-    assert leader.read_now(query) == [(1, 2)]
+    assert leader.read_inline(query) == [(1, 2)]
     leader.rollback_to_committed()
     replicate(
         leader,
@@ -150,7 +150,7 @@ def test_a_statement_prepared_on_lost_schema_is_never_used(
     )
     for _ in range(2):
         assert leader.read(query) == [("B", "C")]
-    assert leader.read_now(query) == [("B", "C")]
+    assert leader.read_inline(query) == [("B", "C")]
     assert execute(leader, query).results == [[("B", "C")]]
     assert_equal(leader, follower)
 
@@ -176,7 +176,7 @@ def test_a_wal_index_header_never_recurs(pair: tuple[Database, Database]) -> Non
     assert leader.checkpoint().complete
     assert leader.restart_wal()
     note(leader)
-    follower.inject(batch)
+    follower.inject_commit(batch)
     assert_equal(leader, follower)
 
 
@@ -185,11 +185,11 @@ def test_a_page_cache_never_returns_rolled_back_data(pair: tuple[Database, Datab
     change: list[Job] = [statement("UPDATE t SET b = ?", (value,)) for value in ("old", "new")]
     query = statement("SELECT b FROM t")
     execute(leader, change[0])
-    assert leader.read_now(query) == [("old",)]
+    assert leader.read_inline(query) == [("old",)]
     leader.rollback_to_committed()
     outcome = replicate(leader, [follower], change[1])
     assert outcome.batch is not None
-    readers: list[Any] = [leader.read_now(query), follower.read_now(query)]
+    readers: list[Any] = [leader.read_inline(query), follower.read_inline(query)]
     assert readers == [[("new",)], [("new",)]]
 
 

@@ -92,7 +92,7 @@ def test_pages_truncated_from_the_open_file_are_not_read_as_zeros(database: Data
     with pytest.raises(DamagedPage):
         database.read(statement("SELECT v FROM t WHERE id = -1"))
     with pytest.raises(DamagedPage):
-        database.copy_image(lambda _chunk: None, 1 << 16)
+        database.copy_file(lambda _chunk: None, 1 << 16)
 
 
 def test_the_file_is_not_closed_during_a_scan(database: Database) -> None:

@@ -17,9 +17,14 @@ import pytest
 from dqlite_py.errors import CopyRefused, ReadInterrupted
 from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.guard import OURS, as_meant_here, without_ours
-from dqlite_py.sqlite.statements import Result, StatementError, Statements, look
-from dqlite_py.sqlite.supervisor import SUPERVISOR
+from dqlite_py.sqlite.guard import SERVER_TABLE_PREFIX, hide_server_tables, rewrite_for_replication
+from dqlite_py.sqlite.statements import (
+    ExecutionResult,
+    StatementError,
+    StatementRunner,
+    run_direct_query,
+)
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.vfs import wal
 from tests.kit.replicated import create, execute, image
 
@@ -40,11 +45,11 @@ def attempt(
     late: bool = False,
     room: int = 1 << 20,
     state: ConnectionState = KEYS_HOLD,
-) -> list[Result]:
+) -> list[ExecutionResult]:
     """Run statements as one request; each is a text or a tuple of text and parameters."""
 
-    def job(session: Any) -> list[Result]:
-        running = Statements(session, is_late=lambda: late, result_bytes_max=room, state=state)
+    def job(session: Any) -> list[ExecutionResult]:
+        running = StatementRunner(session, is_late=lambda: late, max_result_bytes=room, state=state)
         found = [
             running.run(one) if isinstance(one, str) else running.run(one[0], one[1:])
             for one in statements
@@ -85,12 +90,12 @@ REFUSED = {
     "PRAGMA case_sensitive_like = ON": "set by the server",
     "SELECT file FROM pragma_database_list": "not for users",
     "PRAGMA database_list(1)": "not for users",
-    f"CREATE TABLE {OURS}x(a)": "the server's",
-    f"SELECT * FROM {OURS}requests": "the server's",
-    f"DROP TABLE {OURS}requests": "the server's",
-    f"DELETE FROM {OURS.upper()}REQUESTS": "the server's",
-    f"ALTER TABLE t RENAME TO {OURS}x": "the server's",
-    f'ALTER TABLE main.t RENAME TO "{OURS.upper()}x"': "the server's",
+    f"CREATE TABLE {SERVER_TABLE_PREFIX}x(a)": "the server's",
+    f"SELECT * FROM {SERVER_TABLE_PREFIX}requests": "the server's",
+    f"DROP TABLE {SERVER_TABLE_PREFIX}requests": "the server's",
+    f"DELETE FROM {SERVER_TABLE_PREFIX.upper()}REQUESTS": "the server's",
+    f"ALTER TABLE t RENAME TO {SERVER_TABLE_PREFIX}x": "the server's",
+    f'ALTER TABLE main.t RENAME TO "{SERVER_TABLE_PREFIX.upper()}x"': "the server's",
     "SELECT 1; SELECT 2": "more than one statement",
     "SELECT ?": "parameters do not fit",
     "PRAGMA changelog = ON": "unknown",
@@ -103,7 +108,12 @@ REFUSED = {
 def test_statements_that_would_affect_only_one_member_are_denied_with_a_reason(
     database: Database, sql: str
 ) -> None:
-    execute(database, lambda session: session.execute(f"CREATE TABLE {OURS}requests(a)").fetchall())
+    execute(
+        database,
+        lambda session: session.execute(
+            f"CREATE TABLE {SERVER_TABLE_PREFIX}requests(a)"
+        ).fetchall(),
+    )
     attempt(database, "CREATE TABLE t(a)")
     before = image(database)
     for _ in range(2):  # a cached statement must not slip through the second time
@@ -137,7 +147,7 @@ def test_statements_that_would_affect_only_one_member_are_denied_with_a_reason(
     ],
 )
 def test_statements_that_replicate_are_allowed(database: Database, sql: str) -> None:
-    own = f"CREATE TABLE {OURS}requests(a PRIMARY KEY)"
+    own = f"CREATE TABLE {SERVER_TABLE_PREFIX}requests(a PRIMARY KEY)"
     execute(database, lambda session: session.execute(own).fetchall())
     attempt(database, "CREATE TABLE t(a, b)", sql)
 
@@ -153,7 +163,7 @@ def test_vacuum_makes_a_database_smaller(database: Database) -> None:
 def test_whitespace_costs_no_more_than_other_characters() -> None:
     for sql in ("PRAGMA user_version", "VACUUM", "DROP TABLE"):
         long = f"{sql}{' ' * 1_000_000}x"
-        assert as_meant_here(long) == long  # a backtracking pattern would take days
+        assert rewrite_for_replication(long) == long  # a backtracking pattern would take days
 
 
 @pytest.mark.parametrize("sql", ["PRAGMA database_list", "pragma main.database_list;"])
@@ -170,7 +180,8 @@ def test_users_cannot_write_to_the_schema_table(database: Database) -> None:
 
 
 @pytest.mark.parametrize(
-    "table", ["sqlite_schema", "SQLITE_master", "sqlite_sequence", f"{OURS}x", "F_data"]
+    "table",
+    ["sqlite_schema", "SQLITE_master", "sqlite_sequence", f"{SERVER_TABLE_PREFIX}x", "F_data"],
 )
 def test_blob_writes_to_sqlite_and_server_tables_are_denied(database: Database, table: str) -> None:
     attempt(database, "CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT)")
@@ -178,7 +189,7 @@ def test_blob_writes_to_sqlite_and_server_tables_are_denied(database: Database, 
     before = image(database)
 
     def job(session: Any) -> None:
-        running = Statements(session, is_late=bool, result_bytes_max=0)
+        running = StatementRunner(session, is_late=bool, max_result_bytes=0)
         column = {"sqlite_sequence": "name", "F_data": "block"}.get(table, "sql")
         running.write_blob(table, column, 1, 0, b"x")
 
@@ -250,9 +261,11 @@ def test_a_write_whose_rows_are_refused_is_rolled_back_alone(database: Database,
 def test_a_refused_write_is_undone_alone_within_a_transaction(database: Database, sql: str) -> None:
     attempt(database, "CREATE TABLE t(a)")
 
-    def step(sql: str) -> Result:
+    def step(sql: str) -> ExecutionResult:
         options = {"is_late": bool, "result_bytes_max": 1000, "savepoints": True}
-        return database.within(lambda session: Statements(session, **options).run(sql))
+        return database.run_in_transaction(
+            lambda session: StatementRunner(session, **options).run(sql)
+        )
 
     database.begin()
     step("INSERT INTO t VALUES (0)")
@@ -271,7 +284,9 @@ def test_a_retained_error_does_not_retain_its_snapshot(database: Database) -> No
         raise CopyRefused
 
     def look(session: Any) -> None:
-        Statements(session, is_late=bool, result_bytes_max=1000).run("SELECT a FROM t", take=fail)
+        StatementRunner(session, is_late=bool, max_result_bytes=1000).run(
+            "SELECT a FROM t", consume=fail
+        )
 
     kept = []
     for _ in range(2):  # as many as there are readers
@@ -294,7 +309,7 @@ def test_rows_are_streamed_as_they_are_produced(database: Database) -> None:
             raise StopAsyncIteration
 
         with pytest.raises(StopAsyncIteration):
-            Statements(session, is_late=bool, result_bytes_max=0).run(rows, take=take)
+            StatementRunner(session, is_late=bool, max_result_bytes=0).run(rows, consume=take)
         return taken
 
     assert database.read(first) == list(range(1, 101))
@@ -305,7 +320,7 @@ def test_an_inline_query_is_stopped_early_and_sees_the_connection_state(database
     state = ConnectionState(last_insert_rowid=7, changes=2)
 
     def looked(session: Any, sql: str, *more: Any) -> Any:
-        found = look(session, sql, (), *more, is_late=lambda: False)
+        found = run_direct_query(session, sql, (), *more, is_late=lambda: False)
         return found and found.rows
 
     last = "SELECT last_insert_rowid(), changes()"
@@ -340,8 +355,8 @@ MANY_ROWS = (
 def test_a_statement_that_exceeds_the_members_resources_is_stopped(
     database: Database, monkeypatch: pytest.MonkeyPatch, sql: str, name: str, why: str
 ) -> None:
-    monkeypatch.setattr(SUPERVISOR, "budget_bytes", 30 << 20)
-    monkeypatch.setattr(wal, "TEMPORARY_BYTES_MAX", 30 << 20)
+    monkeypatch.setattr(STATEMENT_SUPERVISOR, "budget_bytes", 30 << 20)
+    monkeypatch.setattr(wal, "MAX_TEMPORARY_FILE_BYTES", 30 << 20)
     assert len(attempt(database, sql.format(MANY_ROWS.format(1000)))[0].rows) == 1
     with pytest.raises(StatementError, match=why) as refused:
         attempt(database, sql.format(MANY_ROWS.format(10_000_000)))
@@ -460,7 +475,7 @@ def test_results_and_errors_match_sqlite3(database: Database, seed: int) -> None
 def test_queries_do_not_find_the_servers_tables(query: str, found: list[str]) -> None:
     connection = apsw.Connection(":memory:")
     connection.execute("CREATE TABLE _dqlite_x(a); CREATE TABLE t(a)")
-    assert [name for (name,) in connection.execute(without_ours(query))] == found
+    assert [name for (name,) in connection.execute(hide_server_tables(query))] == found
 
 
 def test_the_error_offset_is_correct_when_the_servers_tables_are_hidden(
@@ -477,14 +492,14 @@ def test_a_savepoint_that_a_transaction_has_compiled_is_refused_in_a_request(
     database: Database, text: str
 ) -> None:
     def step(session: Any) -> None:
-        Statements(session, is_late=bool, result_bytes_max=0, savepoints=True).run(text)
+        StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True).run(text)
 
     attempt(database, "CREATE TABLE t(a)")
     database.begin()
     for _ in range(2):
         with suppress(StatementError):  # no savepoint has this name
-            database.within(step)
-    database.abandon()
+            database.run_in_transaction(step)
+    database.abort_transaction()
     with pytest.raises(StatementError, match="interactive transaction"):
         attempt(database, "INSERT INTO t VALUES (1)", text)
 
@@ -495,7 +510,7 @@ def test_a_write_compiled_for_a_transaction_also_works_as_a_request(database: Da
     options = {"is_late": bool, "result_bytes_max": 0, "savepoints": True}
     database.begin()
     for _ in range(2):  # each inside one of the server's savepoints
-        database.within(lambda session: Statements(session, **options).run(insert))
+        database.run_in_transaction(lambda session: StatementRunner(session, **options).run(insert))
     database.commit()
     assert attempt(database, insert, "SELECT count(*) FROM t")[1].rows == [(3,)]
 
@@ -511,12 +526,12 @@ def test_column_names_match_the_rows_even_for_a_cached_statement(
     database: Database,
 ) -> None:
     def looked(session: Any) -> list[str]:
-        found = look(session, "SELECT * FROM t", ())
+        found = run_direct_query(session, "SELECT * FROM t", ())
         assert found is not None
         return [one[0] for one in found.columns]
 
     def run(session: Any) -> list[str]:
-        running = Statements(session, is_late=lambda: False, result_bytes_max=1000)
+        running = StatementRunner(session, is_late=lambda: False, max_result_bytes=1000)
         return [name for name, _ in running.run("SELECT * FROM t").columns]
 
     attempt(database, "CREATE TABLE t(a)", "INSERT INTO t VALUES (1)")
@@ -535,7 +550,7 @@ def test_column_names_follow_a_table_that_was_replaced(
     database: Database,
 ) -> None:
     def looked(session: Any) -> list[str]:
-        found = look(session, "SELECT * FROM t", ())
+        found = run_direct_query(session, "SELECT * FROM t", ())
         return [] if found is None else [one[0] for one in found.columns]
 
     for columns in (["a", "b"], ["b", "c"]):
@@ -547,7 +562,7 @@ def test_column_names_follow_a_table_that_was_replaced(
 
 def test_pragmas_see_tables_that_another_connection_created(database: Database) -> None:
     def indexes(session: Any) -> int:
-        found = look(session, "PRAGMA index_list('t')", ())
+        found = run_direct_query(session, "PRAGMA index_list('t')", ())
         assert found is not None
         return len(found.rows)
 
@@ -559,4 +574,6 @@ def test_pragmas_see_tables_that_another_connection_created(database: Database) 
         (1, ["CREATE TABLE t(a UNIQUE)"]),
     ):
         attempt(database, *change)
-        assert [database.read_now(indexes, is_one_statement=True) for _ in range(2)] == [count] * 2
+        assert [database.read_inline(indexes, is_one_statement=True) for _ in range(2)] == [
+            count
+        ] * 2

@@ -5,9 +5,9 @@ from __future__ import annotations
 import apsw
 import pytest
 
-from dqlite_py.sqlite.guard import Guard
-from dqlite_py.sqlite.statements import Statements
-from dqlite_py.sqlite.touched import Tables, joined, overlap
+from dqlite_py.sqlite.guard import Authorizer
+from dqlite_py.sqlite.statements import StatementRunner
+from dqlite_py.sqlite.touched import TableSet, tables_overlap, union_tables
 
 SCHEMA = """
 CREATE TABLE parent(a INTEGER PRIMARY KEY, b);
@@ -45,12 +45,12 @@ def session() -> apsw.Connection:
     return connection
 
 
-def run(session: apsw.Connection, sql: str) -> tuple[Tables, Tables]:
-    running = Statements(session, is_late=bool, result_bytes_max=10_000)
-    return running.run(sql).tables, running.touched().reads
+def run(session: apsw.Connection, sql: str) -> tuple[TableSet, TableSet]:
+    running = StatementRunner(session, is_late=bool, max_result_bytes=10_000)
+    return running.run(sql).written_tables, running.table_access().read_tables
 
 
-def names(text: str | None) -> Tables:
+def names(text: str | None) -> TableSet:
     return None if text is None else frozenset(text.split())
 
 
@@ -79,7 +79,9 @@ def test_a_compiled_statement_without_a_cached_record_accesses_all_tables(
 ) -> None:
     query = "SELECT t FROM log"
     assert run(session, query)[1] == {"log"}
-    Guard.of(session)._known.clear()  # as if many other statements had evicted it
+    Authorizer.for_connection(
+        session
+    )._access_cache.clear()  # as if many other statements had evicted it
     assert run(session, query)[1] is None
 
 
@@ -103,10 +105,10 @@ def test_a_rolled_back_schema_hides_no_virtual_table(session: apsw.Connection) -
 
 def test_tables_overlap_if_one_may_be_the_same() -> None:
     one, other, none = frozenset("a"), frozenset("ab"), frozenset("")
-    assert overlap(one, other)
-    assert overlap(one, None)
-    assert overlap(None, None)
-    assert not overlap(one, frozenset("b"))
-    assert not overlap(none, None)
-    assert not overlap(None, none)
-    assert (joined(one, other), joined(one, None)) == (other, None)
+    assert tables_overlap(one, other)
+    assert tables_overlap(one, None)
+    assert tables_overlap(None, None)
+    assert not tables_overlap(one, frozenset("b"))
+    assert not tables_overlap(none, None)
+    assert not tables_overlap(None, none)
+    assert (union_tables(one, other), union_tables(one, None)) == (other, None)

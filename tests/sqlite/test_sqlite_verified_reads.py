@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.errors import DiskFailed
 from dqlite_py.sqlite.database import Database
 from dqlite_py.system.disk import OsDisk, OsFile
-from dqlite_py.vfs.overflow import Overflow
-from dqlite_py.vfs.sums import ImageSums, PageSums
+from dqlite_py.vfs.overflow import WalOverflow
+from dqlite_py.vfs.sums import PageChecksums, StreamingChecksums
 from tests.kit.replicated import create, execute, statement
 
 PAGE_BYTES = 4096
@@ -32,7 +32,7 @@ class RecordingDisk(OsDisk):
 
 def test_a_damaged_page_of_a_large_transaction_is_neither_read_nor_saved(tmp_path: Path) -> None:
     disk = RecordingDisk()
-    overflow = Overflow(disk, str(tmp_path / "overflow"))
+    overflow = WalOverflow(disk, str(tmp_path / "overflow"))
     with closing(create(tmp_path, "one", overflow=overflow, large_bytes=PAGE_BYTES)) as database:
         fill = statement("CREATE TABLE t AS SELECT zeroblob(100000) AS b")
         database.set_committed(execute(database, fill).position)
@@ -48,19 +48,19 @@ def test_a_damaged_header_does_not_turn_foreign_keys_off(tmp_path: Path) -> None
     with closing(create(tmp_path, "one", keys_hold=True)) as leader:
         batch = execute(leader, statement("CREATE TABLE t(a)")).batch
     path = Path(leader.path)
-    image, sums = bytearray(path.read_bytes()), ImageSums(PAGE_BYTES)
-    sums.add(bytes(image))
+    image, sums = bytearray(path.read_bytes()), StreamingChecksums(PAGE_BYTES)
+    sums.update(bytes(image))
     image[FOREIGN_KEYS_BYTE] ^= 2
     path.write_bytes(image)
-    known = PageSums(PAGE_BYTES, sums.sums)
-    with closing(Database(str(path), page_size=PAGE_BYTES, sums=known)) as database:
-        database.inject(batch)
+    known = PageChecksums(PAGE_BYTES, sums.checksums)
+    with closing(Database(str(path), page_size=PAGE_BYTES, checksums=known)) as database:
+        database.inject_commit(batch)
         database.open_sql(readers=1)
         assert database.read(statement("PRAGMA foreign_keys")) == [(1,)]
 
 
 def test_no_checksum_is_computed_from_a_page_that_an_unfinished_checkpoint_wrote() -> None:
-    sums = PageSums(PAGE_BYTES, array("I"))
-    sums.forget([2])
-    sums.learn(1, os.urandom(3 * PAGE_BYTES))
-    assert [sums.has(number) for number in (1, 2, 3)] == [True, False, True]
+    sums = PageChecksums(PAGE_BYTES, array("I"))
+    sums.invalidate([2])
+    sums.compute_missing(1, os.urandom(3 * PAGE_BYTES))
+    assert [sums.has_checksum(number) for number in (1, 2, 3)] == [True, False, True]

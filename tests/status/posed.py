@@ -8,14 +8,14 @@ from random import Random
 from typing import Any, Final
 
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.findings import Answer, Sight, Silence
-from dqlite_py.status.overview import drawn
-from dqlite_py.status.report import Report
-from dqlite_py.status.samples import INTERVAL_S, KEPT
-from dqlite_py.status.wording import UNREACHED
+from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer
+from dqlite_py.status.overview import build_overview
+from dqlite_py.status.report import MemberReport
+from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
+from dqlite_py.status.wording import PEER_UNREACHABLE_REASON
 
 NOW_S: Final = 1_798_077_600  # 2026-12-24 02:00 UTC
-NEWEST: Final = NOW_S // INTERVAL_S
+NEWEST: Final = NOW_S // SAMPLE_INTERVAL_S
 MIB: Final = 1 << 20
 Line = list[float | None]
 
@@ -34,20 +34,20 @@ def report(
     hour: Mapping[str, Line] | None = None,
     now: Mapping[str, float] | None = None,
     **status: Any,
-) -> Report:
+) -> MemberReport:
     """Return what a member says; the first one leads."""
     lines = hour or {}
     known = {name: line[-1] for name, line in lines.items()}
     fields = {"leader": 1, "raftIndex": 100, "raftAppliedIndex": 100, "raftTerm": 2} | status
-    answer = Answer(
+    answer = ServerReport(
         f"10.0.0.{member_id}:2379",
         rpc_pb2.StatusResponse(
             header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=member_id, revision=48_213),
             **fields,
         ),
         tuple(members(names)),
-        is_earlier=False,
-        described=admin_pb2.DescribeResponse(
+        lacks_describe=False,
+        description=admin_pb2.DescribeResponse(
             version="1.0",
             files=[
                 admin_pb2.DatedFile(
@@ -61,37 +61,43 @@ def report(
         ),
         certificate=None,
     )
-    return Report(answer, known | dict(now or {}), lines, NEWEST, NOW_S)
+    return MemberReport(answer, known | dict(now or {}), lines, NEWEST, NOW_S)
 
 
 def busy_hour(member_id: int, seed: int = 7) -> dict[str, Line]:
     """Return the samples of a member of a site that is at work."""
     random = Random(seed)  # the same writes on all members
     applied, lines = 40_000.0, []
-    for at in range(KEPT):
-        applied += INTERVAL_S * (14 + 6 * math.sin(at / 17) + random.uniform(0, 5))
+    for at in range(RETAINED_SAMPLES):
+        applied += SAMPLE_INTERVAL_S * (14 + 6 * math.sin(at / 17) + random.uniform(0, 5))
         lines.append(float(round(applied)))
     own = Random(seed + member_id)
     leads = member_id == 1
     late = {at: 900 - 60 * (at - 120) for at in range(120, 135)} if member_id == 3 else {}
-    syncs = [float(200 * at) for at in range(KEPT)]
+    syncs = [float(200 * at) for at in range(RETAINED_SAMPLES)]
     syncing, slow, total_s, count = [], [], 0.0, 0
-    for at in range(KEPT):
+    for at in range(RETAINED_SAMPLES):
         total_s += 200 * (0.0011 + 0.0006 * own.random() + (0.004 if at in late else 0))
         count += (at in late and at % 4 == 0) or (leads and at == 41)
         syncing.append(total_s)
         slow.append(float(count))
     return {
         "applied": [value - late.get(at, 0) for at, value in enumerate(lines)],
-        "sql_bytes": [(86 + at // 40) * MIB for at in range(KEPT)],
-        "watchers": [float(310 + 12 * (at // 50) + own.randrange(4)) for at in range(KEPT)],
-        "leases": [float(96 + own.randrange(5)) if leads else None for _ in range(KEPT)],
-        "clients": [float(14 + 3 * member_id + own.randrange(3)) for _ in range(KEPT)],
+        "sql_bytes": [(86 + at // 40) * MIB for at in range(RETAINED_SAMPLES)],
+        "watchers": [
+            float(310 + 12 * (at // 50) + own.randrange(4)) for at in range(RETAINED_SAMPLES)
+        ],
+        "leases": [
+            float(96 + own.randrange(5)) if leads else None for _ in range(RETAINED_SAMPLES)
+        ],
+        "clients": [float(14 + 3 * member_id + own.randrange(3)) for _ in range(RETAINED_SAMPLES)],
         "slow_calls": slow,
-        "alarms": [0.0] * KEPT,
+        "alarms": [0.0] * RETAINED_SAMPLES,
         "syncing_s": syncing,
         "syncs": syncs,
-        "snapshot_s": [float(NOW_S - 9000 + (7200 if at > 120 else 0)) for at in range(KEPT)],
+        "snapshot_s": [
+            float(NOW_S - 9000 + (7200 if at > 120 else 0)) for at in range(RETAINED_SAMPLES)
+        ],
     }
 
 
@@ -110,8 +116,10 @@ def site(*, trouble: bool = False) -> dict[str, Any]:
     there = (1, 2) if trouble else (1, 2, 3)
     hours = {one: busy_hour(one) for one in there}
     for hour in hours.values():
-        hour["size_bytes"] = [status["dbSize"] - (KEPT - at) * MIB / 9 for at in range(KEPT)]
+        hour["size_bytes"] = [
+            status["dbSize"] - (RETAINED_SAMPLES - at) * MIB / 9 for at in range(RETAINED_SAMPLES)
+        ]
     reports = {one: report(names, one, hours[one], more, **status) for one in there}
-    gone = (Silence("10.0.0.3:2379", UNREACHED),) if trouble else ()
-    sight = Sight(0.0, tuple(one.answer for one in reports.values()), gone)
-    return drawn(sight, sight, reports, 1, NOW_S)
+    gone = (UnreachableServer("10.0.0.3:2379", PEER_UNREACHABLE_REASON),) if trouble else ()
+    sight = ClusterView(0.0, tuple(one.server for one in reports.values()), gone)
+    return build_overview(sight, sight, reports, 1, NOW_S)

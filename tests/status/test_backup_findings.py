@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.backup_health import assess_at, redact
+from dqlite_py.api.backup_health import assess_backups_at, redact_backup_details
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.cli.main import main
-from dqlite_py.cli.top import lines
-from dqlite_py.status.findings import Sight
-from dqlite_py.status.overview import drawn
+from dqlite_py.cli.top import render_overview
+from dqlite_py.status.findings import ClusterView
+from dqlite_py.status.overview import build_overview
 from tests.kit.posing_servers import Pose, posing
 from tests.status import posed
 from tests.status.posed import MIB, NOW_S
 
-HEALTHY = DestinationHealth("/backups", archive_every_s=10, archived_unix_s=NOW_S - 4)
+HEALTHY = DestinationHealth("/backups", archive_interval_s=10, archived_unix_s=NOW_S - 4)
 
 
 def overview(*members: BackupHealth, data_bytes: int = MIB, redacted: bool = False) -> Any:
@@ -26,13 +26,13 @@ def overview(*members: BackupHealth, data_bytes: int = MIB, redacted: bool = Fal
     names = [f"n{number}" for number in range(1, len(members) + 1)]
     reports = {number: posed.report(names, number) for number in range(1, len(members) + 1)}
     for report, health in zip(reports.values(), members, strict=True):
-        described = report.answer.described
-        described.backup_destinations.extend(assess_at(health, data_bytes, NOW_S))
+        described = report.server.description
+        described.backup_destinations.extend(assess_backups_at(health, data_bytes, NOW_S))
         described.backup_clock_error = health.clock_error
         if redacted:
-            redact(described)
-    sight = Sight(0.0, tuple(report.answer for report in reports.values()), ())
-    return drawn(sight, sight, reports, 1, NOW_S)
+            redact_backup_details(described)
+    sight = ClusterView(0.0, tuple(report.server for report in reports.values()), ())
+    return build_overview(sight, sight, reports, 1, NOW_S)
 
 
 def problems(*members: BackupHealth, **options: Any) -> list[str]:
@@ -95,7 +95,7 @@ def test_an_unreliable_commit_time_is_a_finding() -> None:
 
 
 def test_a_failing_mirror_marks_the_tiles_and_is_anonymous_when_redacted() -> None:
-    mirror = replace(HEALTHY, place="s3://secret", archived_unix_s=NOW_S - 20)
+    mirror = replace(HEALTHY, location="s3://secret", archived_unix_s=NOW_S - 20)
     mirror.archive_error = mirror.snapshot_error = mirror.retention_error = "secret is denied"
     shown = overview(BackupHealth([HEALTHY, mirror]), redacted=True)
     assert ["`--snapshot-mirror`" in one["what"] for one in shown["findings"]] == [True] * 3
@@ -106,7 +106,7 @@ def test_a_failing_mirror_marks_the_tiles_and_is_anonymous_when_redacted() -> No
 
 def test_status_and_top_show_paths_and_errors_as_text(capsys: pytest.CaptureFixture[str]) -> None:
     failing = health(place="/mnt/\udcff\x1b[2J", archive_error="one\ntwo\x1b]0;x\x07" + "!" * 5000)
-    pose = Pose(1, "n1", backups=assess_at(failing, MIB, NOW_S))
+    pose = Pose(1, "n1", backups=assess_backups_at(failing, MIB, NOW_S))
     with posing(pose, Pose(2, "n2")) as endpoints:
         assert main(["status", "--endpoints", endpoints, "-o", "json"]) == 1
     printed = capsys.readouterr()
@@ -116,6 +116,6 @@ def test_status_and_top_show_paths_and_errors_as_text(capsys: pytest.CaptureFixt
     current, older = (row["backups"] for row in json.loads(printed.out))
     assert (current[0]["archive_lag_s"], current[0]["archive_error"][:7]) == (4, "one\ntwo")
     assert older == []
-    screen = [text for _, text in lines(overview(failing), 80)]
+    screen = [text for _, text in render_overview(overview(failing), 80)]
     assert screen[0] == "One thing is wrong"
     assert all(text.isprintable() for text in screen)

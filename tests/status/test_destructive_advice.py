@@ -7,20 +7,22 @@ from random import Random
 
 import pytest
 
-from dqlite_py.cli.diagnosis import SILENT
+from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT
 from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.findings import Answer, Sight, Silence, findings
-from dqlite_py.status.wording import NOBODY_LISTENS, UNREACHED
+from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
+from dqlite_py.status.wording import CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON
 from tests.kit.posing_servers import Pose, posing
 from tests.status import posed
 
-DEAD = (NOBODY_LISTENS, "no connection (No route to host)", "no such host (not known)")
+DEAD = (CONNECTION_REFUSED_REASON, "no connection (No route to host)", "no such host (not known)")
 # A process is running there or, for the last, only a peer connection has failed.
-NOT_PROVEN_DEAD = (SILENT, "its certificate has expired", UNREACHED)
+NOT_PROVEN_DEAD = (NO_RESPONSE_TEXT, "its certificate has expired", PEER_UNREACHABLE_REASON)
 
 
-def answer(member_id: int, members: list[rpc_pb2.Member], up: set[int], leader: int) -> Answer:
+def answer(
+    member_id: int, members: list[rpc_pb2.Member], up: set[int], leader: int
+) -> ServerReport:
     """Return the response of a server that is connected to the members in ``up``."""
     status = rpc_pb2.StatusResponse(
         header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=member_id), leader=leader
@@ -31,13 +33,15 @@ def answer(member_id: int, members: list[rpc_pb2.Member], up: set[int], leader: 
         if member_id != member.ID
     ]
     described = admin_pb2.DescribeResponse(others=others, last_log_index=100)
-    return Answer(f"10.0.0.{member_id}:2379", status, tuple(members), False, described, None)
+    return ServerReport(f"10.0.0.{member_id}:2379", status, tuple(members), False, described, None)
 
 
-def advice(answers: list[Answer], silences: dict[int, str]) -> str:
-    failed = tuple(Silence(f"10.0.0.{number}:2379", reason) for number, reason in silences.items())
-    sight = Sight(0.0, tuple(answers), failed)
-    return "\n".join(finding.text for finding in findings(sight, sight, posed.NOW_S))
+def advice(answers: list[ServerReport], silences: dict[int, str]) -> str:
+    failed = tuple(
+        UnreachableServer(f"10.0.0.{number}:2379", reason) for number, reason in silences.items()
+    )
+    sight = ClusterView(0.0, tuple(answers), failed)
+    return "\n".join(finding.text for finding in diagnose_cluster(sight, sight, posed.NOW_S))
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -74,8 +78,8 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
 
 def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
     survivor = answer(1, posed.members(["n1", "n2", "n3"]), {1}, leader=0)
-    survivor.described.files.add(port="peer", kind="server", name="n1", ends_s=posed.NOW_S - 1)
-    text = advice([survivor], {2: NOBODY_LISTENS, 3: NOBODY_LISTENS})
+    survivor.description.files.add(port="peer", kind="server", name="n1", ends_s=posed.NOW_S - 1)
+    text = advice([survivor], {2: CONNECTION_REFUSED_REASON, 3: CONNECTION_REFUSED_REASON})
     assert "renew" in text
     assert "peer certificate" in text
     assert "--cluster-reset" not in text
@@ -84,17 +88,17 @@ def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
 def test_the_survivor_with_the_longest_log_is_named_for_a_reset() -> None:
     members = posed.members(["n1", "n2", "n3", "n4", "n5"])
     survivors = [answer(number, members, {1, 2}, leader=0) for number in (1, 2)]
-    survivors[1].described.last_log_index = 101
-    silences = dict.fromkeys((3, 4, 5), NOBODY_LISTENS)
+    survivors[1].description.last_log_index = 101
+    silences = dict.fromkeys((3, 4, 5), CONNECTION_REFUSED_REASON)
     assert "stop n2" in advice(survivors, silences)
-    survivors[0].described.ClearField("last_log_index")  # an older version
+    survivors[0].description.ClearField("last_log_index")  # an older version
     assert "highest committed index" in advice(survivors, silences)
 
 
 def test_the_last_log_index_is_shown_on_a_narrow_terminal_without_a_leader(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dqlite_py.cli.status.PATIENCE_S", 0)
+    monkeypatch.setattr("dqlite_py.cli.status.TRANSIENT_GRACE_S", 0)
     monkeypatch.setenv("COLUMNS", "60")
     poses = Pose(1, "n1", leader_id=0, last_log_index=4711), Pose(2, "n2", leader_id=0)
     with posing(*poses) as endpoints:

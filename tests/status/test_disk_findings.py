@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.pb.admin_pb2 import DiskSpace
-from dqlite_py.status.findings import Sight
-from dqlite_py.status.overview import drawn
+from dqlite_py.status.findings import ClusterView
+from dqlite_py.status.overview import build_overview
 from tests.status import posed
 
 MIB = posed.MIB
@@ -20,9 +20,9 @@ def shown(available_mib: int, *errors: str) -> dict[str, Any]:
     for member_id, mib in ((1, 900), (2, available_mib)):
         disk = DiskSpace(member_id=member_id, available_bytes=mib * MIB, capacity_bytes=1000 * MIB)
         disk.sql_floor_bytes, disk.keys_floor_bytes = 64 * MIB, 32 * MIB
-        report.answer.described.disks.append(disk)
-    sight = Sight(0.0, (report.answer,), ())
-    return drawn(sight, sight, {1: report}, 1, posed.NOW_S)
+        report.server.description.disks.append(disk)
+    sight = ClusterView(0.0, (report.server,), ())
+    return build_overview(sight, sight, {1: report}, 1, posed.NOW_S)
 
 
 @pytest.mark.parametrize(

@@ -6,28 +6,30 @@ from dataclasses import replace
 
 import pytest
 
-from dqlite_py.cli.top import bars, lines
+from dqlite_py.cli.top import render_overview, sparkline
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.findings import Sight, findings
-from dqlite_py.status.overview import drawn
-from dqlite_py.status.samples import KEPT
+from dqlite_py.status.findings import ClusterView, diagnose_cluster
+from dqlite_py.status.overview import build_overview
+from dqlite_py.status.samples import RETAINED_SAMPLES
 from tests.status import posed
 
 
 def of_one(hour: dict[str, posed.Line], now: dict[str, float], **status: int) -> dict[str, str]:
     """Return the findings of a cluster of one: what is wrong, and the remedy."""
     one = posed.report(["n1"], 1, hour, now, **status)
-    sight = Sight(0.0, (one.answer,), ())
-    found = drawn(sight, sight, {1: one}, 1, posed.NOW_S)["findings"]
+    sight = ClusterView(0.0, (one.server,), ())
+    found = build_overview(sight, sight, {1: one}, 1, posed.NOW_S)["findings"]
     return {each["what"]: each["remedy"] for each in found}
 
 
 def test_a_lost_witness_is_told_as_what_it_means() -> None:
-    one = posed.report(["n1", "n2"], 1).answer
+    one = posed.report(["n1", "n2"], 1).server
     witness = rpc_pb2.Member(ID=3, name="w", peerURLs=["http://10.0.0.3:2380"], isWitness=True)
-    one.described.others.append(admin_pb2.SeenMember(id=3, connected=False))
-    sight = Sight(0.0, (replace(one, members=(*one.members, witness)),), ())
-    (text,) = [each.text for each in findings(sight, sight, posed.NOW_S) if "w (" in each.text]
+    one.description.others.append(admin_pb2.SeenMember(id=3, connected=False))
+    sight = ClusterView(0.0, (replace(one, members=(*one.members, witness)),), ())
+    (text,) = [
+        each.text for each in diagnose_cluster(sight, sight, posed.NOW_S) if "w (" in each.text
+    ]
     what, _, remedy = text.rpartition(": ")
     assert what.endswith("the witness, is gone: no server may be lost until it is back")
     assert "dqlite-py member remove 3" in remedy
@@ -48,7 +50,7 @@ def test_a_site_that_is_well_has_no_findings_and_every_figure_its_hour() -> None
         "Last snapshot": "30 min ago",
     }
     lines_of_hours = [one["hour"] for one in now["figures"] if one["name"] != "Certificates"]
-    assert {len(hour) for hour in lines_of_hours} == {KEPT}
+    assert {len(hour) for hour in lines_of_hours} == {RETAINED_SAMPLES}
 
 
 def test_slow_calls_are_told_with_the_time_that_servers_remember() -> None:
@@ -56,27 +58,32 @@ def test_slow_calls_are_told_with_the_time_that_servers_remember() -> None:
         """Return value and note for members that took so many samples, one slow call in each."""
         reports = {}
         for member_id, (name, count) in enumerate(counted.items(), 1):
-            line: posed.Line = [None] * (KEPT - count) + [float(at) for at in range(count)]
+            line: posed.Line = [None] * (RETAINED_SAMPLES - count) + [
+                float(at) for at in range(count)
+            ]
             reports[member_id] = posed.report([*counted], member_id, {"slow_calls": line})
-            assert reports[member_id].answer.member_id == member_id, name
-        sight = Sight(0.0, tuple(one.answer for one in reports.values()), ())
-        figures = drawn(sight, sight, reports, 1, posed.NOW_S)["figures"]
+            assert reports[member_id].server.member_id == member_id, name
+        sight = ClusterView(0.0, tuple(one.server for one in reports.values()), ())
+        figures = build_overview(sight, sight, reports, 1, posed.NOW_S)["figures"]
         ((value, note),) = [
             (one["value"], one["note"]) for one in figures if one["name"] == "Slow calls"
         ]
         return value, note
 
-    assert told(n1=KEPT, n2=KEPT) == ("478", "in the last hour")
-    assert told(n1=KEPT, n2=21) == ("259", "in the last hour, or since the start of n2")
+    assert told(n1=RETAINED_SAMPLES, n2=RETAINED_SAMPLES) == ("478", "in the last hour")
+    assert told(n1=RETAINED_SAMPLES, n2=21) == ("259", "in the last hour, or since the start of n2")
     assert told(n1=21, n2=21) == ("40", "in the last 5 min")
     assert told(n1=0) == told(n1=1) == ("-", "counted from now on")
 
 
 def test_no_plot_ends_below_the_value_beside_it() -> None:
-    hour: dict[str, posed.Line] = {"sql_bytes": [348.0] * KEPT, "watchers": [1.0] * KEPT}
+    hour: dict[str, posed.Line] = {
+        "sql_bytes": [348.0] * RETAINED_SAMPLES,
+        "watchers": [1.0] * RETAINED_SAMPLES,
+    }
     one = posed.report(["n1"], 1, hour, {"sql_bytes": 356, "watchers": 3, "databases": 1})
-    sight = Sight(0.0, (one.answer,), ())
-    figures = drawn(sight, sight, {1: one}, 1, posed.NOW_S)["figures"]
+    sight = ClusterView(0.0, (one.server,), ())
+    figures = build_overview(sight, sight, {1: one}, 1, posed.NOW_S)["figures"]
     lines = {each["name"]: (each["value"], each["note"], *each["hour"][-1:]) for each in figures}
     assert lines["SQL databases"] == ("1", "356 B in all", 356)
     assert lines["Watchers"][::2] == ("3", 3)
@@ -103,14 +110,14 @@ def test_what_is_wrong_is_said_with_a_remedy(
     what: str,
     remedy: str,
 ) -> None:
-    whole = {name: [None] * (KEPT - len(line)) + line for name, line in hour.items()}
+    whole = {name: [None] * (RETAINED_SAMPLES - len(line)) + line for name, line in hour.items()}
     ((said, advice),) = of_one(whole, now, **status).items()
     assert what in said
     assert remedy in advice
 
 
 def test_a_terminal_shows_the_same_on_eighty_columns() -> None:
-    text = [text for _, text in lines(posed.site(trouble=True), 80)]
+    text = [text for _, text in render_overview(posed.site(trouble=True), 80)]
     assert text[0] == "2 things are wrong"
     assert "shop-3 (10.0.0.3:2379): the others can not reach it" in text
     assert any(line.startswith("Watchers") and "717" in line for line in text)
@@ -118,5 +125,5 @@ def test_a_terminal_shows_the_same_on_eighty_columns() -> None:
 
 
 def test_bars_stand_for_the_highest_value_of_their_part() -> None:
-    assert bars([0, 0, 7, 0, None, None, 3.5, 3.5], 4, 1) == "▁█ ▅"
-    assert bars([1, 1], 2, 10) == "▂▂"
+    assert sparkline([0, 0, 7, 0, None, None, 3.5, 3.5], 4, 1) == "▁█ ▅"
+    assert sparkline([1, 1], 2, 10) == "▂▂"

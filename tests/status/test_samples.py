@@ -6,8 +6,8 @@ import sys
 
 from dqlite_py.errors import NotLeader
 from dqlite_py.metrics.durations import Histogram
-from dqlite_py.metrics.registry import Metrics
-from dqlite_py.status.samples import INTERVAL_S, KEPT, Samples
+from dqlite_py.metrics.registry import MetricsRegistry
+from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S, MetricHistory
 from tests.kit.processes import run
 
 
@@ -15,53 +15,57 @@ class Server:
     """A server with a clock, whose number of watchers is the interval that it is in."""
 
     def __init__(self) -> None:
-        self.now_s = 1000.0 * INTERVAL_S
+        self.now_s = 1000.0 * SAMPLE_INTERVAL_S
         syncs = Histogram()
         syncs.observe(0.5)
         syncs.observe(0.25)
-        metrics = Metrics()
-        metrics.show(
-            etcd_debugging_mvcc_watcher_total=lambda: self.now_s // INTERVAL_S,
+        metrics = MetricsRegistry()
+        metrics.register(
+            etcd_debugging_mvcc_watcher_total=lambda: self.now_s // SAMPLE_INTERVAL_S,
             etcd_debugging_server_alarms=lambda: {("1", "NOSPACE"): 1, ("2", "NOSPACE"): 1},
             etcd_disk_wal_fsync_duration_seconds=lambda: syncs,
             dqlite_leases=self.leases,
         )
-        self.samples = Samples(metrics, lambda: self.now_s)
+        self.samples = MetricHistory(metrics, lambda: self.now_s)
 
     def leases(self) -> float:
         raise NotLeader
 
     def take_at(self, number: int) -> list[float | None]:
-        self.now_s = number * INTERVAL_S + 0.01
-        self.samples.take()
-        return self.samples.hour()["watchers"]
+        self.now_s = number * SAMPLE_INTERVAL_S + 0.01
+        self.samples.take_sample()
+        return self.samples.last_hour()["watchers"]
 
 
 def test_the_newest_sample_is_the_last_and_an_hour_is_kept() -> None:
     server = Server()
-    assert server.take_at(1000) == [None] * (KEPT - 1) + [1000]
-    for number in range(1001, 1000 + 2 * KEPT):
+    assert server.take_at(1000) == [None] * (RETAINED_SAMPLES - 1) + [1000]
+    for number in range(1001, 1000 + 2 * RETAINED_SAMPLES):
         server.take_at(number)
-    assert server.samples.hour()["watchers"] == list(range(1000 + KEPT, 1000 + 2 * KEPT))
+    assert server.samples.last_hour()["watchers"] == list(
+        range(1000 + RETAINED_SAMPLES, 1000 + 2 * RETAINED_SAMPLES)
+    )
 
 
 def test_what_was_slept_through_stays_unknown() -> None:
     server = Server()
     server.take_at(1000)
     assert server.take_at(1003)[-5:] == [None, 1000, None, None, 1003]
-    assert server.take_at(1003 + KEPT) == [None] * (KEPT - 1) + [1003 + KEPT]
+    assert server.take_at(1003 + RETAINED_SAMPLES) == [None] * (RETAINED_SAMPLES - 1) + [
+        1003 + RETAINED_SAMPLES
+    ]
 
 
 def test_the_hour_begins_anew_where_the_clock_is_put_back() -> None:
     server = Server()
     server.take_at(1000)
-    assert server.take_at(900) == [None] * (KEPT - 1) + [900]
+    assert server.take_at(900) == [None] * (RETAINED_SAMPLES - 1) + [900]
 
 
 def test_labelled_series_are_summed_up_and_histograms_have_two_parts() -> None:
     server = Server()
     server.take_at(1000)
-    hour = server.samples.hour()
+    hour = server.samples.last_hour()
     assert hour["alarms"][-1] == 2
     assert (hour["syncing_s"][-1], hour["syncs"][-1]) == (0.75, 2)
     assert hour["leases"][-1] is None

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from dqlite_py.api import gateway, rqlite_answer
-from dqlite_py.api.calls import Calls
-from dqlite_py.api.routes import Call, Route
-from dqlite_py.api.serving import ClientServer
+from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.routes import CallContext, Route
+from dqlite_py.api.serving import ClientPortServer
 from dqlite_py.http.grpc.call import GrpcCall
-from dqlite_py.http.grpc.messages import InPieces
-from dqlite_py.http.grpc.service import Code, Refused, each
+from dqlite_py.http.grpc.messages import ChunkedMessage
+from dqlite_py.http.grpc.service import Code, GrpcError, as_message_list
 from dqlite_py.status import pages
 from tests.surface.calls import REQUEST, RESPONSE, message_types, names_in
 from tests.surface.texts import IN_ANSWER
@@ -95,7 +95,7 @@ def install(recorder: Recorder) -> None:
 
 
 def _listen_to_grpc(recorder: Recorder) -> None:
-    serving: Any = ClientServer
+    serving: Any = ClientPortServer
     call: Any = GrpcCall
     begin, send = serving.__init__, call._send
     respond, end = call._send_response, call._send_status
@@ -105,13 +105,13 @@ def _listen_to_grpc(recorder: Recorder) -> None:
         begin(self, noted, *more, **settings)
 
     async def sending(self: Any, message: Any) -> None:
-        for one in each(message):
+        for one in as_message_list(message):
             recorder.message(self.path, RESPONSE, one)
         await send(self, message)
 
     def responding(self: Any, response: Any) -> None:
         if not self.ended:
-            whole = b"".join(response) if type(response) is InPieces else response
+            whole = b"".join(response) if type(response) is ChunkedMessage else response
             recorder.message(self.path, RESPONSE, whole)
         respond(self, response)
 
@@ -127,14 +127,14 @@ def _listen_to_grpc(recorder: Recorder) -> None:
 
 def _noted(recorder: Recorder, route: Route) -> Route:
     """Return a copy of the route that records its requests and its fast-path responses."""
-    path, decode, answer = route.path, route.decode, route.at_once
+    path, decode, answer = route.path, route.decode, route.fast_path
 
     def decoding(message: bytes) -> Any:
         request = decode(message)
         recorder.message(path, REQUEST, message)
         return request
 
-    def answering(message: bytes, call: Call) -> bytes | Awaitable[Any] | None:
+    def answering(message: bytes, call: CallContext) -> bytes | Awaitable[Any] | None:
         assert answer is not None
         found = answer(message, call)
         if found is not None:  # otherwise the message is decoded
@@ -143,20 +143,20 @@ def _noted(recorder: Recorder, route: Route) -> Route:
             recorder.message(path, RESPONSE, found)
         return found
 
-    return replace(route, decode=decoding, at_once=answer and answering)
+    return replace(route, decode=decoding, fast_path=answer and answering)
 
 
 def _listen_to_gateway(recorder: Recorder) -> None:
-    calls: Any = Calls
-    answer: Any = gateway._Answer
-    run, to_json, fail = calls.run, gateway._to_json, answer.fail
+    calls: Any = CallDispatcher
+    answer: Any = gateway._GatewayResponder
+    run, to_json, fail = calls.run, gateway._to_json, answer.send_error
 
     async def stream(path: str, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         async for request in requests:
             recorder.message(path, REQUEST, request)
             yield request
 
-    async def running(self: Any, route: Route, call: Call, request: Any, *more: Any) -> Any:
+    async def running(self: Any, route: Route, call: CallContext, request: Any, *more: Any) -> Any:
         if hasattr(request, "__aiter__"):
             request = stream(route.path, request)
         else:
@@ -171,16 +171,16 @@ def _listen_to_gateway(recorder: Recorder) -> None:
         recorder.status(code, text)
         await fail(self, code, text, *more)
 
-    calls.run, answer.fail = running, failing
+    calls.run, answer.send_error = running, failing
     gateway._to_json = showing
 
 
 def _listen_to_pages(recorder: Recorder) -> None:
-    answer: Any = rqlite_answer.Answer
+    answer: Any = rqlite_answer.BufferedResponse
     status: Any = pages
-    refuse, told = answer.refuse, status._told
+    refuse, told = answer.send_refusal, status._slow_logged
 
-    async def refusing(self: Any, refused: Refused) -> None:
+    async def refusing(self: Any, refused: GrpcError) -> None:
         recorder.status(refused.code, refused.text)
         await refuse(self, refused)
 
@@ -188,10 +188,10 @@ def _listen_to_pages(recorder: Recorder) -> None:
         async def noted() -> Any:
             try:
                 return await work()
-            except Refused as refused:
+            except GrpcError as refused:
                 recorder.status(refused.code, refused.text)
                 raise
 
         return await told(noted)
 
-    answer.refuse, status._told = refusing, telling
+    answer.send_refusal, status._slow_logged = refusing, telling

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.api.status import INTERNAL, STATUS, Code
+from dqlite_py.api.status import INTERNAL_STATUS, STATUS_BY_ERROR, Code
 from dqlite_py.sql.feed import NotKept
 from dqlite_py.watch import stream
 
@@ -40,10 +40,10 @@ class Text:
 
 _ELSEWHERE: Final = (
     Text(Code.RESOURCE_EXHAUSTED.name, "the body is larger than … bytes"),  # http.web.BodyTooLarge
-    Text(IN_ANSWER, stream.EMPTY_TEXT),
-    Text(IN_ANSWER, stream.DUPLICATE_TEXT),
-    Text(IN_ANSWER, stream.COMPACTED_TEXT),
-    Text(IN_ANSWER, stream.TOO_MANY_TEXT),
+    Text(IN_ANSWER, stream.EMPTY_RANGE_CANCEL_REASON),
+    Text(IN_ANSWER, stream.DUPLICATE_ID_CANCEL_REASON),
+    Text(IN_ANSWER, stream.COMPACTED_CANCEL_REASON),
+    Text(IN_ANSWER, stream.TOO_MANY_WATCHERS_CANCEL_REASON),
     Text(IN_ANSWER, "rpc error: code = PermissionDenied desc = etcdserver: permission denied"),
     Text(IN_ANSWER, "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"),
     Text(IN_ANSWER, "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"),
@@ -57,9 +57,10 @@ _CONTINUED: Final = {NotKept: f", then follow from {OPEN}"}
 def tabled() -> list[Text]:
     """Return the distinct texts in the table of error codes."""
     table = [
-        Text(code.name, text + _CONTINUED.get(error, "")) for error, (code, text) in STATUS.items()
+        Text(code.name, text + _CONTINUED.get(error, ""))
+        for error, (code, text) in STATUS_BY_ERROR.items()
     ]
-    return list(dict.fromkeys([*table, Text(INTERNAL[0].name, INTERNAL[1])]))
+    return list(dict.fromkeys([*table, Text(INTERNAL_STATUS[0].name, INTERNAL_STATUS[1])]))
 
 
 def texts() -> list[Text]:

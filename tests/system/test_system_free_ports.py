@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.listening import PEERS, Place, require_free
+from dqlite_py.system.listening import PEER_URLS_SETTING, ListenAddress, require_addresses_free
 
 ELSEWHERE = "192.0.2.1"  # an address for documentation: no machine has it
 
@@ -16,11 +16,11 @@ ELSEWHERE = "192.0.2.1"  # an address for documentation: no machine has it
     ("setting", "remedy"),
     [
         ("listen-client-urls", "correct --listen-client-urls"),
-        (PEERS, "correct --listen-peer-urls or, if --initial-cluster has it, --name"),
+        (PEER_URLS_SETTING, "correct --listen-peer-urls or, if --initial-cluster has it, --name"),
     ],
 )
 def test_an_address_of_another_machine_is_called_that(setting: str, remedy: str) -> None:
     with pytest.raises(StartRefused) as raised:
-        asyncio.run(require_free([Place(ELSEWHERE, 2380, setting)]))
+        asyncio.run(require_addresses_free([ListenAddress(ELSEWHERE, 2380, setting)]))
     said = f"cannot listen on {ELSEWHERE}:2380: this machine has no such address; {remedy}"
     assert str(raised.value) == said

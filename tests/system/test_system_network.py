@@ -212,7 +212,7 @@ def test_two_members_talk_over_real_sockets() -> None:
             for transport in transports.values():
                 transport.set_peers({m: [f"http://{a}"] for m, a in addresses.items()})
                 tasks.append(group.create_task(transport.run()))
-            await until(transports[1].connected)
+            await until(transports[1].connected_peers)
             payload = bytes(5 << 20)
             assert await transports[1].call(2, "echo", payload, 10) == b"echo" + payload
             for number in range(1000):

@@ -11,7 +11,7 @@ from dqlite_py.system import disk
 
 @pytest.mark.parametrize(("slow_s", "told"), [(0.0, True), (60.0, False)])
 def test_slow_syncs_are_told_of(tmp_path: Path, monkeypatch, caplog, slow_s, told) -> None:
-    monkeypatch.setattr(disk, "SLOW_S", slow_s)
+    monkeypatch.setattr(disk, "SLOW_SYNC_S", slow_s)
     path = str(tmp_path / "file")
     file = disk.OsDisk().open(path, create=True)
     file.fdatasync()
@@ -26,7 +26,7 @@ def test_a_slow_sync_is_no_failure_where_the_file_has_no_name(
     def no_proc(path: str) -> str:
         raise FileNotFoundError(path)
 
-    monkeypatch.setattr(disk, "SLOW_S", 0.0)
+    monkeypatch.setattr(disk, "SLOW_SYNC_S", 0.0)
     monkeypatch.setattr(disk.os, "readlink", no_proc)
     disk.OsDisk().sync_dir(str(tmp_path))
     assert [record.path for record in caplog.records] == [""]

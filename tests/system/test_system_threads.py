@@ -9,12 +9,12 @@ import pytest
 
 from dqlite_py.errors import ServerStopped, TooManyRequests
 from dqlite_py.system import threads
-from dqlite_py.system.threads import ThreadWorkers
+from dqlite_py.system.threads import ThreadWorkerFactory
 
 
-def with_workers(test: Callable[[ThreadWorkers], Coroutine[Any, Any, None]]) -> None:
+def with_workers(test: Callable[[ThreadWorkerFactory], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
-        workers = ThreadWorkers(asyncio.get_running_loop())
+        workers = ThreadWorkerFactory(asyncio.get_running_loop())
         try:
             async with asyncio.timeout(20):
                 await test(workers)
@@ -26,8 +26,8 @@ def with_workers(test: Callable[[ThreadWorkers], Coroutine[Any, Any, None]]) -> 
 
 
 def test_jobs_run_in_order_on_one_named_thread_and_results_come_back() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         seen: list[tuple[int, str]] = []
 
         def job(number: int) -> int:
@@ -42,8 +42,8 @@ def test_jobs_run_in_order_on_one_named_thread_and_results_come_back() -> None:
 
 
 def test_an_error_reaches_whoever_waits_and_the_thread_goes_on() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
 
         def stop() -> None:
             raise StopIteration
@@ -58,8 +58,8 @@ def test_an_error_reaches_whoever_waits_and_the_thread_goes_on() -> None:
 
 
 def test_a_cancelled_future_neither_stops_its_job_nor_harms_the_next() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         go, ran = threading.Event(), threading.Event()
         first = worker.run(go.wait)
         second = worker.run(ran.set)
@@ -72,12 +72,12 @@ def test_a_cancelled_future_neither_stops_its_job_nor_harms_the_next() -> None:
 
 
 def test_notify_arrives_before_the_result_of_the_job_that_sent_it() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         events: list[str] = []
 
         def job() -> None:
-            workers.notify(lambda: events.append("told"))
+            workers.call_on_loop(lambda: events.append("told"))
 
         await worker.run(job)
         assert events == ["told"]
@@ -86,7 +86,7 @@ def test_notify_arrives_before_the_result_of_the_job_that_sent_it() -> None:
 
 
 def test_a_burst_of_results_wakes_the_loop_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(workers: ThreadWorkers) -> None:
+    async def test(workers: ThreadWorkerFactory) -> None:
         loop = asyncio.get_running_loop()
         woken: list[object] = []
         wake = loop.call_soon_threadsafe
@@ -96,7 +96,7 @@ def test_a_burst_of_results_wakes_the_loop_few_times(monkeypatch: pytest.MonkeyP
             return wake(*args)
 
         monkeypatch.setattr(loop, "call_soon_threadsafe", counting)
-        worker = workers.serial("writer")
+        worker = workers.create_worker("writer")
         done = threading.Event()
         futures = [worker.run(int) for _ in range(500)] + [worker.run(done.set)]
         done.wait(10)  # the loop is held up here while all jobs finish
@@ -107,8 +107,8 @@ def test_a_burst_of_results_wakes_the_loop_few_times(monkeypatch: pytest.MonkeyP
 
 
 def test_a_closed_worker_refuses_jobs_but_finishes_those_queued() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         queued = [worker.run(int) for _ in range(10)]
         worker.close()
         worker.close()
@@ -122,8 +122,8 @@ def test_a_closed_worker_refuses_jobs_but_finishes_those_queued() -> None:
 def test_the_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "MAX_QUEUED_JOBS", 3)
 
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         go, running = threading.Event(), threading.Event()
         worker.run(lambda: (running.set(), go.wait()))
         running.wait(5)
@@ -139,9 +139,9 @@ def test_the_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_job_that_ends_after_its_loop_was_closed_is_dropped_in_silence() -> None:
     go = threading.Event()
 
-    async def main() -> ThreadWorkers:
-        workers = ThreadWorkers(asyncio.get_running_loop())
-        workers.serial("writer").run(go.wait)
+    async def main() -> ThreadWorkerFactory:
+        workers = ThreadWorkerFactory(asyncio.get_running_loop())
+        workers.create_worker("writer").run(go.wait)
         return workers
 
     workers = asyncio.run(main())
@@ -151,28 +151,28 @@ def test_a_job_that_ends_after_its_loop_was_closed_is_dropped_in_silence() -> No
 
 
 def test_a_short_job_of_an_idle_worker_runs_on_the_spot() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         where = lambda: threading.current_thread().name  # noqa: E731
         here = where()
-        first = worker.run_short(where)
+        first = worker.run_inline_if_idle(where)
         assert first.done()
         assert await first == here
         with pytest.raises(ZeroDivisionError):
-            await worker.run_short(lambda: 1 // 0)
+            await worker.run_inline_if_idle(lambda: 1 // 0)
         assert await worker.run(where) == "writer"
-        assert await worker.run_short(where) == here
+        assert await worker.run_inline_if_idle(where) == here
 
     with_workers(test)
 
 
 def test_a_short_job_neither_overtakes_nor_meets_a_queued_one() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         go = threading.Event()
         order: list[str] = []
         worker.run(lambda: (go.wait(20), order.append("slow")))
-        short = worker.run_short(lambda: order.append("short"))
+        short = worker.run_inline_if_idle(lambda: order.append("short"))
         assert not short.done()
         go.set()
         await short
@@ -181,7 +181,7 @@ def test_a_short_job_neither_overtakes_nor_meets_a_queued_one() -> None:
         ended = threading.Event()
         late = worker.run(ended.set)
         assert ended.wait(20)
-        after = worker.run_short(lambda: threading.current_thread().name)
+        after = worker.run_inline_if_idle(lambda: threading.current_thread().name)
         assert not after.done()
         assert await late is None
         assert await after == "writer"
@@ -190,10 +190,10 @@ def test_a_short_job_neither_overtakes_nor_meets_a_queued_one() -> None:
 
 
 def test_a_closed_worker_refuses_short_jobs() -> None:
-    async def test(workers: ThreadWorkers) -> None:
-        worker = workers.serial("writer")
+    async def test(workers: ThreadWorkerFactory) -> None:
+        worker = workers.create_worker("writer")
         worker.close()
         with pytest.raises(ServerStopped):
-            worker.run_short(lambda: None)
+            worker.run_inline_if_idle(lambda: None)
 
     with_workers(test)

@@ -16,9 +16,9 @@ from dqlite_py.http import acceptor
 from dqlite_py.http.owner import TaskOwner
 from dqlite_py.loop import throttle
 from dqlite_py.loop.share import LoopShare
-from dqlite_py.loop.throttle import THROTTLE
+from dqlite_py.loop.throttle import TENANT_THROTTLE
 from dqlite_py.system import time_slices
-from dqlite_py.system.time_slices import Job, RoundRobin, Scheduler
+from dqlite_py.system.time_slices import SliceJob, TenantRoundRobin, TimeSliceScheduler
 from tests.kit.loop import run_virtual
 
 MIN_SHARE = 0.05
@@ -27,7 +27,7 @@ MIN_SHARE = 0.05
 @pytest.fixture(autouse=True)
 def _unthrottled_afterwards() -> Iterator[None]:
     yield
-    THROTTLE.share = 1.0
+    TENANT_THROTTLE.share = 1.0
 
 
 @pytest.mark.parametrize(
@@ -39,21 +39,21 @@ def test_the_share_follows_lateness_and_recovers(
 ) -> None:
     async def main() -> None:
         loop, lateness = asyncio.get_running_loop(), count()
-        step_s = [2 * throttle.LATE_S if is_late else 0.0]
+        step_s = [2 * throttle.LATE_THRESHOLD_S if is_late else 0.0]
         monkeypatch.setattr(throttle, "monotonic", lambda: loop.time() + next(lateness) * step_s[0])
         requests = count(step=int(has_priority_work))
-        regulating = asyncio.ensure_future(THROTTLE.regulate(MIN_SHARE, requests.__next__))
+        regulating = asyncio.ensure_future(TENANT_THROTTLE.regulate(MIN_SHARE, requests.__next__))
 
         async def work(seconds: int) -> None:
             for _ in range(20 * seconds):
-                THROTTLE.note_work()
+                TENANT_THROTTLE.record_activity()
                 await asyncio.sleep(0.05)
 
         await work(1)
-        assert THROTTLE.share == share
+        assert TENANT_THROTTLE.share == share
         step_s[0] = 0.0
         await work(3)
-        assert THROTTLE.share == 1.0
+        assert TENANT_THROTTLE.share == 1.0
         await asyncio.sleep(2 * throttle.ACTIVE_FOR_S)
         looks = next(lateness)
         await asyncio.sleep(60)
@@ -66,7 +66,11 @@ def test_the_share_follows_lateness_and_recovers(
 @pytest.mark.parametrize(("share", "paused_s"), [(1.0, 0.0), (0.1, 0.18)])
 def test_work_on_the_loop_pauses_in_proportion_to_its_cost(share: float, paused_s: float) -> None:
     async def main() -> None:
-        THROTTLE.share, turns, now_s = share, LoopShare(0.001), asyncio.get_running_loop().time
+        TENANT_THROTTLE.share, turns, now_s = (
+            share,
+            LoopShare(0.001),
+            asyncio.get_running_loop().time,
+        )
         began_s = now_s()
         for _ in range(11):
             await turns.admit("tenant", 0.001)
@@ -76,18 +80,18 @@ def test_work_on_the_loop_pauses_in_proportion_to_its_cost(share: float, paused_
 
 
 def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -> None:
-    THROTTLE.share, places, now_s = 0.1, RoundRobin(4), 0.0
+    TENANT_THROTTLE.share, places, now_s = 0.1, TenantRoundRobin(4), 0.0
     used_s = dict.fromkeys(("a", "b"), 0.0)
-    running = [job for name in "a" * 20 + "b" for job in places.add(Job(name), now_s)]
+    running = [job for name in "a" * 20 + "b" for job in places.add(SliceJob(name), now_s)]
     for step in range(5000):
         now_s += time_slices.SLICE_S
-        finished, running = running, places.assign(now_s)
+        finished, running = running, places.assign_slots(now_s)
         for job in finished:
             used_s[job.tenant] += time_slices.SLICE_S
-            job.prepaid_s = 0.0
+            job.prepaid_pause_s = 0.0
             running += places.add(job, now_s)
         if step % 25 == 24:
-            light = Job("light")
+            light = SliceJob("light")
             started = places.add(light, now_s)
             assert light in started
             places.charge(light, 0.0002, now_s)
@@ -97,18 +101,23 @@ def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -
 
 
 def test_a_cancelled_job_does_not_wait_for_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_slices, "LEASE_S", 3600.0)
+    monkeypatch.setattr(time_slices, "SLOT_LEASE_S", 3600.0)
     monkeypatch.setattr(time_slices, "_MAX_POLL_S", 0.001)
-    scheduler, holder, cancelled, later = Scheduler(1, 1), Job("a"), Job("a"), Job("a")
-    scheduler.wait(holder)
+    scheduler, holder, cancelled, later = (
+        TimeSliceScheduler(1, 1),
+        SliceJob("a"),
+        SliceJob("a"),
+        SliceJob("a"),
+    )
+    scheduler.wait_for_slot(holder)
     cancelled.is_cancelled = lambda: True
-    waiting = threading.Thread(target=scheduler.wait, args=(cancelled,), daemon=True)
+    waiting = threading.Thread(target=scheduler.wait_for_slot, args=(cancelled,), daemon=True)
     waiting.start()
     waiting.join(30)
     assert not waiting.is_alive()
     scheduler.release(holder)
-    scheduler.wait(later)
-    assert (cancelled.since_s, later.since_s is not None) == (None, True)
+    scheduler.wait_for_slot(later)
+    assert (cancelled.slice_started_s, later.slice_started_s is not None) == (None, True)
 
 
 @pytest.mark.parametrize("share", [1.0, MIN_SHARE])
@@ -126,8 +135,11 @@ def test_every_waiting_connection_is_accepted(share: float) -> None:
             writer.close()
 
     async def main() -> None:
-        THROTTLE.share, failures = share, []
-        listener, clients = socket.create_server(("127.0.0.1", 0), backlog=256), 3 * acceptor.BATCH
+        TENANT_THROTTLE.share, failures = share, []
+        listener, clients = (
+            socket.create_server(("127.0.0.1", 0), backlog=256),
+            3 * acceptor.ACCEPT_BATCH_SIZE,
+        )
         accepting = acceptor.Acceptor(
             listener, Greeting, TaskOwner(failures.append), failures.append
         )
@@ -169,6 +181,6 @@ def test_a_failed_accept_is_counted_and_retried() -> None:
 
 
 def test_little_memory_allows_fewer_connections() -> None:
-    assert connection_limits(1 << 20, 2 << 30).connections == 10_000
+    assert connection_limits(1 << 20, 2 << 30).max_connections == 10_000
     small = connection_limits(1 << 20, 512 * 10**6)
-    assert (small.connections, small.connections_of_address) == (3125, 1562)
+    assert (small.max_connections, small.max_connections_per_address) == (3125, 1562)

@@ -9,7 +9,12 @@ from collections import Counter
 import pytest
 
 from dqlite_py.system import time_slices
-from dqlite_py.system.time_slices import LEASE_S, Job, RoundRobin, Scheduler
+from dqlite_py.system.time_slices import (
+    SLOT_LEASE_S,
+    SliceJob,
+    TenantRoundRobin,
+    TimeSliceScheduler,
+)
 
 
 class Model:
@@ -17,15 +22,15 @@ class Model:
 
     def __init__(self, places: int) -> None:
         self.places = places
-        self.running: list[tuple[Job, float]] = []
-        self.waiting: list[Job] = []
+        self.running: list[tuple[SliceJob, float]] = []
+        self.waiting: list[SliceJob] = []
         self.waits_since: dict[str, int] = {}
         self.step = 0
 
-    def remove(self, job: Job) -> None:
+    def remove(self, job: SliceJob) -> None:
         self.running = [one for one in self.running if one[0] is not job]
 
-    def add(self, job: Job) -> None:
+    def add(self, job: SliceJob) -> None:
         self.remove(job)
         if all(one.tenant != job.tenant for one in self.waiting):
             self.stamp(job.tenant)
@@ -35,11 +40,11 @@ class Model:
         self.step += 1
         self.waits_since[tenant] = self.step
 
-    def assign(self, now_s: float) -> list[Job]:
+    def assign(self, now_s: float) -> list[SliceJob]:
         started = []
         while self.waiting:
             if len(self.running) == self.places:
-                if now_s - self.running[0][1] < LEASE_S:
+                if now_s - self.running[0][1] < SLOT_LEASE_S:
                     break
                 del self.running[0]
             job = min(self.waiting, key=lambda one: self.waits_since[one.tenant])
@@ -56,17 +61,17 @@ class Model:
 def test_places_are_assigned_as_the_model_does(seed: int) -> None:
     rng = random.Random(seed)
     places = rng.randint(1, 4)
-    real, model, now_s = RoundRobin(places), Model(places), 0.0
-    started: list[Job] = []  # including those whose lease has expired
+    real, model, now_s = TenantRoundRobin(places), Model(places), 0.0
+    started: list[SliceJob] = []  # including those whose lease has expired
     for _ in range(1000):
-        now_s += rng.choice((0.0, 0.001, 0.004, 0.004, LEASE_S))
+        now_s += rng.choice((0.0, 0.001, 0.004, 0.004, SLOT_LEASE_S))
         action = rng.choice(("start", "yield", "yield", "end", "poll"))
         if action == "start":
-            job = Job(rng.choice("aaaaabbc"))
+            job = SliceJob(rng.choice("aaaaabbc"))
             model.add(job)
             granted = real.add(job, now_s)
         elif action == "poll" or not started:
-            granted = real.assign(now_s)
+            granted = real.assign_slots(now_s)
         else:
             job = started.pop(rng.randrange(len(started)))
             (model.add if action == "yield" else model.remove)(job)
@@ -78,8 +83,8 @@ def test_places_are_assigned_as_the_model_does(seed: int) -> None:
 
 
 def test_many_jobs_give_a_tenant_no_more_slices() -> None:
-    places, slices = RoundRobin(1), Counter[str]()
-    running = [job for name in "a" * 50 + "bc" for job in places.add(Job(name), 0.0)]
+    places, slices = TenantRoundRobin(1), Counter[str]()
+    running = [job for name in "a" * 50 + "bc" for job in places.add(SliceJob(name), 0.0)]
     for _ in range(300):
         (job,) = running
         slices[job.tenant] += 1
@@ -88,9 +93,9 @@ def test_many_jobs_give_a_tenant_no_more_slices() -> None:
 
 
 def test_threads_run_one_at_a_time_and_all_finish(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_slices, "_SCHEDULER", Scheduler(long_places=1, short_places=1))
+    monkeypatch.setattr(time_slices, "_SCHEDULER", TimeSliceScheduler(long_slots=1, short_slots=1))
     monkeypatch.setattr(time_slices, "SLICE_S", 0.0)
-    monkeypatch.setattr(time_slices, "LEASE_S", 3600.0)
+    monkeypatch.setattr(time_slices, "SLOT_LEASE_S", 3600.0)
     inside, overlaps = threading.Lock(), []
 
     def work(tenant: str) -> None:
@@ -114,14 +119,18 @@ def test_threads_run_one_at_a_time_and_all_finish(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_job_that_stops_reporting_loses_its_place() -> None:
-    scheduler, stuck, other = Scheduler(long_places=1, short_places=1), Job("a"), Job("b")
-    scheduler.wait(stuck)
-    scheduler.wait(other)
-    assert other.since_s is not None
+    scheduler, stuck, other = (
+        TimeSliceScheduler(long_slots=1, short_slots=1),
+        SliceJob("a"),
+        SliceJob("b"),
+    )
+    scheduler.wait_for_slot(stuck)
+    scheduler.wait_for_slot(other)
+    assert other.slice_started_s is not None
 
 
 def test_the_event_loop_never_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[Job] = []
-    monkeypatch.setattr(Scheduler, "wait", lambda _, job: asked.append(job))
+    asked: list[SliceJob] = []
+    monkeypatch.setattr(TimeSliceScheduler, "wait_for_slot", lambda _, job: asked.append(job))
     time_slices.wait_for_slice("a")
     assert asked == []

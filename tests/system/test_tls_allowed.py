@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from dqlite_py.system.tls.contexts import (
-    ANYBODY,
-    NOT_ALLOWED,
-    Allowed,
-    Refusals,
+    ALLOW_ALL_SUBJECTS,
+    NOT_ALLOWED_MESSAGE,
+    HandshakeMonitor,
+    SubjectAllowlist,
     TlsFiles,
     client_context,
     server_context,
@@ -35,39 +35,43 @@ CERTIFICATE: dict[str, Any] = {
 @pytest.mark.parametrize(
     ("allowed", "admitted"),
     [
-        (Allowed(), True),
-        (Allowed(common_names=("other", "peer-1")), True),
-        (Allowed(common_names=("peer-2",)), False),
-        (Allowed(common_names=("node.example",)), False),
-        (Allowed(hosts=("node.example",)), True),
-        (Allowed(hosts=("NODE.example.",)), True),
-        (Allowed(hosts=("peer-1",)), False),
-        (Allowed(hosts=("a.wide.example",)), True),
-        (Allowed(hosts=("wide.example",)), False),
-        (Allowed(hosts=("a.b.wide.example",)), False),
-        (Allowed(hosts=("10.0.0.1",)), True),
-        (Allowed(hosts=("::1",)), True),
-        (Allowed(hosts=("10.0.0.2", "spiffe://x")), False),
+        (SubjectAllowlist(), True),
+        (SubjectAllowlist(common_names=("other", "peer-1")), True),
+        (SubjectAllowlist(common_names=("peer-2",)), False),
+        (SubjectAllowlist(common_names=("node.example",)), False),
+        (SubjectAllowlist(hosts=("node.example",)), True),
+        (SubjectAllowlist(hosts=("NODE.example.",)), True),
+        (SubjectAllowlist(hosts=("peer-1",)), False),
+        (SubjectAllowlist(hosts=("a.wide.example",)), True),
+        (SubjectAllowlist(hosts=("wide.example",)), False),
+        (SubjectAllowlist(hosts=("a.b.wide.example",)), False),
+        (SubjectAllowlist(hosts=("10.0.0.1",)), True),
+        (SubjectAllowlist(hosts=("::1",)), True),
+        (SubjectAllowlist(hosts=("10.0.0.2", "spiffe://x")), False),
     ],
 )
-def test_one_name_of_the_certificate_must_be_allowed(allowed: Allowed, admitted: bool) -> None:
-    assert allowed.admits(CERTIFICATE) is admitted
-    assert Allowed().admits({})
-    assert not Allowed(hosts=("x",)).admits({})
+def test_one_name_of_the_certificate_must_be_allowed(
+    allowed: SubjectAllowlist, admitted: bool
+) -> None:
+    assert allowed.allows(CERTIFICATE) is admitted
+    assert SubjectAllowlist().allows({})
+    assert not SubjectAllowlist(hosts=("x",)).allows({})
 
 
 def test_handshakes_of_others_fail_on_either_side(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server, friend = authority.issue("server"), authority.issue("friend", hosts=["friend.example"])
-    refusals = Refusals("client")
+    refusals = HandshakeMonitor("client")
 
-    def dialling(allowed: Allowed) -> ssl.SSLContext:
+    def dialling(allowed: SubjectAllowlist) -> ssl.SSLContext:
         files = TlsFiles(str(friend.certificate), str(friend.key), str(authority.path))
         return client_context(files, allowed=allowed)
 
-    async def outcome(listening: Allowed, dialled: Allowed = ANYBODY) -> str:
+    async def outcome(
+        listening: SubjectAllowlist, dialled: SubjectAllowlist = ALLOW_ALL_SUBJECTS
+    ) -> str:
         files = TlsFiles(str(server.certificate), str(server.key), str(authority.path))
-        context = server_context(files, verify_clients=True, refusals=refusals, allowed=listening)
+        context = server_context(files, verify_clients=True, monitor=refusals, allowed=listening)
         heard: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -88,9 +92,16 @@ def test_handshakes_of_others_fail_on_either_side(tmp_path: Path) -> None:
             port.close()
         return answer.decode()
 
-    assert asyncio.run(outcome(Allowed(("friend",)))) == "!"
-    assert asyncio.run(outcome(Allowed(hosts=("friend.example",)), Allowed(("server",)))) == "!"
-    assert refusals.total == 0
-    assert asyncio.run(outcome(Allowed(("foe",)))) != "!"
-    assert refusals.total == 1
-    assert asyncio.run(outcome(Allowed(), Allowed(("foe",)))) == NOT_ALLOWED
+    assert asyncio.run(outcome(SubjectAllowlist(("friend",)))) == "!"
+    assert (
+        asyncio.run(
+            outcome(SubjectAllowlist(hosts=("friend.example",)), SubjectAllowlist(("server",)))
+        )
+        == "!"
+    )
+    assert refusals.failure_count == 0
+    assert asyncio.run(outcome(SubjectAllowlist(("foe",)))) != "!"
+    assert refusals.failure_count == 1
+    assert (
+        asyncio.run(outcome(SubjectAllowlist(), SubjectAllowlist(("foe",)))) == NOT_ALLOWED_MESSAGE
+    )

@@ -16,8 +16,8 @@ import pytest
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.contexts import (
-    GIVES_WAY_S,
-    Refusals,
+    SLOW_HANDSHAKE_S,
+    HandshakeMonitor,
     TlsFiles,
     TlsPolicy,
     client_context,
@@ -84,12 +84,12 @@ def test_a_client_without_a_good_certificate_is_refused(
     }
     told: list[str] = []
 
-    class Told(Refusals):
-        def note(self, reason: str) -> None:
+    class Told(HandshakeMonitor):
+        def record_failure(self, reason: str) -> None:
             told.append(reason)
 
     server = server_context(
-        files(ca.issue("server"), ca), verify_clients=True, refusals=Told("client")
+        files(ca.issue("server"), ca), verify_clients=True, monitor=Told("client")
     )
 
     async def main() -> None:
@@ -211,8 +211,8 @@ def test_nothing_is_resumed(run, ca: Authority) -> None:
 
 
 def test_words_without_tls_are_refused_in_a_line(run, ca: Authority, caplog) -> None:
-    refusals = Refusals("client", now_s=lambda: 0.0)
-    server = server_context(files(ca.issue("server"), ca), verify_clients=False, refusals=refusals)
+    refusals = HandshakeMonitor("client", now_s=lambda: 0.0)
+    server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
     async def main() -> None:
         async with echoing(server) as port:
@@ -231,7 +231,7 @@ def test_words_without_tls_are_refused_in_a_line(run, ca: Authority, caplog) -> 
             writer.transport.abort()
 
     run(main())
-    assert refusals.total == 2
+    assert refusals.failure_count == 2
     told = [one for one in caplog.records if one.msg == "TLS handshake refused"]
     assert [(one.port, one.reason) for one in told] == [
         ("client", "the other side spoke HTTP without TLS")
@@ -287,8 +287,8 @@ def test_a_policy_bounds_versions_and_ciphers(run, ca: Authority) -> None:
 
 
 def test_handshakes_under_way_are_bounded_and_give_their_room_back(run, ca: Authority) -> None:
-    refusals = Refusals("client", now_s=lambda: 0.0, handshakes_max=2)
-    server = server_context(files(ca.issue("server"), ca), verify_clients=False, refusals=refusals)
+    refusals = HandshakeMonitor("client", now_s=lambda: 0.0, handshakes_max=2)
+    server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
     client = client_context(files(None, ca))
 
     async def main() -> None:
@@ -314,12 +314,12 @@ def test_handshakes_under_way_are_bounded_and_give_their_room_back(run, ca: Auth
                     break
 
     run(main())
-    assert refusals.total >= 1
+    assert refusals.failure_count >= 1
 
 
 def test_failed_handshakes_give_their_room_back_without_the_collector(run, ca: Authority) -> None:
-    refusals = Refusals("client", handshakes_max=2)
-    server = server_context(files(ca.issue("server"), ca), verify_clients=False, refusals=refusals)
+    refusals = HandshakeMonitor("client", handshakes_max=2)
+    server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
     async def main() -> None:
         async with echoing(server) as port:
@@ -337,21 +337,21 @@ def test_failed_handshakes_give_their_room_back_without_the_collector(run, ca: A
         run(main())
     finally:
         gc.enable()
-    assert refusals.total == 8
+    assert refusals.failure_count == 8
 
 
 def test_slow_and_dropped_handshakes_make_room_for_others() -> None:
     now_s = 0.0
-    refusals = Refusals("client", now_s=lambda: now_s, handshakes_max=1)
+    refusals = HandshakeMonitor("client", now_s=lambda: now_s, handshakes_max=1)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     silent, fresh = (
         context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True) for _ in range(2)
     )
-    assert refusals.admits(silent)
-    now_s = GIVES_WAY_S
-    assert not refusals.admits(fresh), "there is no room yet"
+    assert refusals.admit(silent)
+    now_s = SLOW_HANDSHAKE_S
+    assert not refusals.admit(fresh), "there is no room yet"
     now_s += 0.1
-    assert refusals.admits(fresh)
-    assert not refusals.admits(silent), "it takes the room of another"
-    refusals.over(fresh)
-    assert refusals.admits(silent), "it may go on when there is room"
+    assert refusals.admit(fresh)
+    assert not refusals.admit(silent), "it takes the room of another"
+    refusals.on_handshake_done(fresh)
+    assert refusals.admit(silent), "it may go on when there is room"

@@ -16,11 +16,11 @@ from cryptography import x509
 from dqlite_py.config import load
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.server.tls import secure
+from dqlite_py.server.tls import load_server_tls
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls import dates
-from dqlite_py.system.tls.dates import DAY_S, CertificateDates, Watched
-from dqlite_py.system.tls.self_signed import make_pair, now_utc
+from dqlite_py.system.tls.dates import DAY_S, ExpiryMonitor, WatchedTlsFile
+from dqlite_py.system.tls.self_signed import make_key_pair, now_utc
 from tests.kit.pki import Authority
 
 LIMIT_S = 20.0
@@ -45,18 +45,18 @@ def lines(caplog: pytest.LogCaptureFixture) -> Callable[[], list[str]]:
     return taken
 
 
-def server(path: Path) -> list[Watched]:
-    return [Watched("client", "server", str(path))]
+def server(path: Path) -> list[WatchedTlsFile]:
+    return [WatchedTlsFile("client", "server", str(path))]
 
 
 def test_a_certificate_is_told_of_once_a_day_in_its_last_month(ca: Authority, lines) -> None:
     pair = ca.issue("n1", days=31)
     now_s = time.time()
-    dates = CertificateDates(server(pair.certificate), lambda: now_s)
+    dates = ExpiryMonitor(server(pair.certificate), lambda: now_s)
     told = []
     for hours in (0, 23, 25, 26, 48, 50, 24 * 31 + 1, 24 * 31 + 2):
         now_s = time.time() + hours * 3600
-        dates.warn()
+        dates.log_problems()
         told.append(lines())
     ended = "n1.crt n1: it has ended"
     assert told == [
@@ -68,30 +68,30 @@ def test_a_certificate_is_told_of_once_a_day_in_its_last_month(ca: Authority, li
 def test_one_of_a_short_life_is_told_of_in_its_last_third(ca: Authority, lines) -> None:
     for days, told in ((5, []), (1.5, ["n1.crt n1: it ends within two days"])):
         pair = ca.issue("n1", days=days, past_days=6 - days)
-        CertificateDates(server(pair.certificate)).warn()
+        ExpiryMonitor(server(pair.certificate)).log_problems()
         assert lines() == told
 
 
 def test_a_renewed_file_is_seen_and_a_missing_one_counts_as_it_was(ca: Authority, lines) -> None:
     pair = ca.issue("n1", days=5)
-    dates = CertificateDates(server(pair.certificate))
-    (first,) = dates.found()
+    dates = ExpiryMonitor(server(pair.certificate))
+    (first,) = dates.validities()
     assert first.days_left(time.time()) == 4
     pair.certificate.unlink()
-    assert dates.found() == [first]
-    assert [trouble for _, trouble in dates.troubles()] == ["ends in 4 days"]
+    assert dates.validities() == [first]
+    assert [trouble for _, trouble in dates.problems()] == ["ends in 4 days"]
     ca.issue("n1")
-    (second,) = dates.found()
-    assert second.ends_s > first.ends_s
-    dates.warn()
+    (second,) = dates.validities()
+    assert second.not_after_s > first.not_after_s
+    dates.log_problems()
     assert lines() == []
 
 
 def test_a_wrong_clock_and_a_certificate_for_nobody_are_told(ca: Authority, lines) -> None:
     pair, nobody = ca.issue("n1"), ca.issue("n2", [])
     past_s = time.time() - 400 * DAY_S
-    CertificateDates(server(pair.certificate), lambda: past_s).warn()
-    CertificateDates(server(nobody.certificate)).warn()
+    ExpiryMonitor(server(pair.certificate), lambda: past_s).log_problems()
+    ExpiryMonitor(server(nobody.certificate)).log_problems()
     assert lines() == [
         "n1.crt n1: it is not valid yet; is the clock of this machine right?",
         "n2.crt n2: it has no subjectAltName, so clients refuse it; its common name does not count",
@@ -103,26 +103,26 @@ def test_of_authorities_with_one_name_the_last_to_end_counts(
 ) -> None:
     """A renewed authority stays beside the one before until nobody needs that any more."""
     now = now_utc()
-    old, _ = make_pair(["a"], validity_years=1, now=now - timedelta(days=360))
-    new, _ = make_pair(["a"], validity_years=1, now=now)
+    old, _ = make_key_pair(["a"], validity_years=1, now=now - timedelta(days=360))
+    new, _ = make_key_pair(["a"], validity_years=1, now=now)
     path = tmp_path / "bundle.crt"
     path.write_bytes(new + old + ca.path.read_bytes())
-    dates = CertificateDates([Watched("peer", "authority", str(path))])
-    assert {one.name for one in dates.found()} == {"ca", "dqlite-py"}
-    dates.warn()
+    dates = ExpiryMonitor([WatchedTlsFile("peer", "authority", str(path))])
+    assert {one.name for one in dates.validities()} == {"ca", "dqlite-py"}
+    dates.log_problems()
     assert lines() == []
     path.write_bytes(old)
-    dates.warn()
+    dates.log_problems()
     assert lines() == ["bundle.crt dqlite-py: it ends in 4 days"]
 
 
 def test_a_revocation_list_is_told_of_when_it_is_past_its_next_update(ca: Authority, lines) -> None:
     revoked = ca.revoke(days=1)
-    dates = CertificateDates([Watched("client", "revocations", str(revoked))])
-    dates.warn()
+    dates = ExpiryMonitor([WatchedTlsFile("client", "revocations", str(revoked))])
+    dates.log_problems()
     assert lines() == []
     ca.revoke(days=-1)
-    dates.warn()
+    dates.log_problems()
     assert lines() == ["revoked.crl ca: it is past its next update"]
 
 
@@ -137,14 +137,14 @@ def test_a_start_tells_of_every_file_that_needs_attention(
     given = {name: str(path) for name, path in flags.items()}
     datadir = DataDir.open(OsDisk(), str(tmp_path / "data"))
     config = load({"data-dir": datadir.path, **given}, {}, {})
-    security = secure(config, datadir, OsDisk())
+    security = load_server_tls(config, datadir, OsDisk())
     datadir.close()
     assert sorted(lines()) == [
         "n1.crt n1: it ends in 2 days",
         "peer-n1.crt peer-n1: it ends in 2 days",
         "revoked.crl ca: it is past its next update",
     ]
-    found = {(one.port, one.kind) for one in security.upkeep.dates.found()}
+    found = {(one.port, one.kind) for one in security.renewal.expiry_monitor.validities()}
     ports = {(port, kind) for port in ("client", "peer") for kind in ("server", "authority")}
     assert found == {*ports, ("client", "revocations")}
 
@@ -152,10 +152,10 @@ def test_a_start_tells_of_every_file_that_needs_attention(
 def test_own_certificates_are_renewed_while_the_server_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dates, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(dates, "CHECK_INTERVAL_S", 0.01)
     datadir = DataDir.open(OsDisk(), str(tmp_path / "data"))
     flags = {"auto-tls": True, "peer-auto-tls": True}
-    security = secure(load({"data-dir": datadir.path, **flags}, {}, {}), datadir, OsDisk())
+    security = load_server_tls(load({"data-dir": datadir.path, **flags}, {}, {}), datadir, OsDisk())
     files = [Path(datadir.pki_path, f"auto-{port}.crt") for port in ("client", "peer")]
     began = now_utc() - timedelta(days=340)
 
@@ -164,15 +164,15 @@ def test_own_certificates_are_renewed_while_the_server_runs(
         return min((one.not_valid_after_utc - now_utc()).days for one in read)
 
     def is_told() -> bool:
-        return Path(datadir.authority_path).read_bytes() == files[0].read_bytes()
+        return Path(datadir.ca_bundle_path).read_bytes() == files[0].read_bytes()
 
     async def main() -> None:
         for path in files:  # as they would be after most of a year
-            certificate, key = make_pair(["localhost"], validity_years=1, now=began)
+            certificate, key = make_key_pair(["localhost"], validity_years=1, now=began)
             path.with_suffix(".key").write_bytes(key)
             path.write_bytes(certificate)
         assert days_left() < 30
-        running = asyncio.ensure_future(security.upkeep.run())
+        running = asyncio.ensure_future(security.renewal.run())
         async with asyncio.timeout(LIMIT_S):
             while days_left() < 300:
                 await asyncio.sleep(0.01)
@@ -187,8 +187,8 @@ def test_own_certificates_are_renewed_while_the_server_runs(
 def test_a_renewal_that_fails_is_told_and_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog
 ) -> None:
-    monkeypatch.setattr(dates, "LOOK_INTERVAL_S", 0.0)
-    monkeypatch.setattr(dates, "RETRY_S", 0.0)
+    monkeypatch.setattr(dates, "CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(dates, "RENEWAL_RETRY_S", 0.0)
     ca = Authority(tmp_path)
     tries: list[int] = []
 
@@ -202,7 +202,9 @@ def test_a_renewal_that_fails_is_told_and_tried_again(
                 raise DiskFailed(path="pki", detail=os.strerror(28))
             loop.call_soon_threadsafe(done.set)
 
-        kept = dates.Upkeep(CertificateDates(server(ca.path)), [renew], bytes, lambda _: None)
+        kept = dates.CertificateRenewer(
+            ExpiryMonitor(server(ca.path)), [renew], bytes, lambda _: None
+        )
         running = asyncio.ensure_future(kept.run())
         async with asyncio.timeout(LIMIT_S):
             await done.wait()
@@ -215,4 +217,4 @@ def test_a_renewal_that_fails_is_told_and_tried_again(
 
 
 def test_a_server_without_certificates_has_nothing_to_keep() -> None:
-    asyncio.run(dates.Upkeep(CertificateDates([]), [], bytes, lambda _: None).run())
+    asyncio.run(dates.CertificateRenewer(ExpiryMonitor([]), [], bytes, lambda _: None).run())

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from dqlite_py.system.tls import der
-from dqlite_py.system.tls.authority import system_authorities
+from dqlite_py.system.tls.authority import system_ca_bundle
 from tests.kit.pki import Authority
 
 
@@ -21,13 +21,13 @@ def ca(tmp_path: Path) -> Authority:
 
 @pytest.mark.filterwarnings("ignore:Parsed a serial number")  # one of 1999 has a negative one
 def test_certificates_of_all_the_world_are_read_as_by_others() -> None:
-    found = x509.load_pem_x509_certificates(system_authorities())
+    found = x509.load_pem_x509_certificates(system_ca_bundle())
     assert len(found) > 10
     for one in found:
         raw = one.public_bytes(Encoding.DER)
         read = der.read_certificate(raw)
-        assert read.begins_s == one.not_valid_before_utc.timestamp()
-        assert read.ends_s == one.not_valid_after_utc.timestamp()
+        assert read.not_before_s == one.not_valid_before_utc.timestamp()
+        assert read.not_after_s == one.not_valid_after_utc.timestamp()
         assert (read.subject, read.issuer) == (
             one.subject.public_bytes(),
             one.issuer.public_bytes(),

@@ -13,11 +13,11 @@ import pytest
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.peers.contract import PeerIdentity, TransportLimits
-from dqlite_py.peers.outbound import address_of
+from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import NetworkTls, TcpNetwork, TcpStream
-from dqlite_py.system.tls.contexts import Refusals, TlsFiles, client_context, server_context
+from dqlite_py.system.tls.contexts import HandshakeMonitor, TlsFiles, client_context, server_context
 from tests.kit.members import RecordingHandler, heartbeat, until
 from tests.kit.pki import Authority, Pair
 from tests.kit.ports import free_ports
@@ -45,10 +45,10 @@ def ca(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "pki")
 
 
-def peer_tls(ca: Authority, pair: Pair, refusals: Refusals | None = None) -> NetworkTls:
+def peer_tls(ca: Authority, pair: Pair, refusals: HandshakeMonitor | None = None) -> NetworkTls:
     own = TlsFiles(str(pair.certificate), str(pair.key), str(ca.path))
     return NetworkTls(
-        server_context(own, verify_clients=True, refusals=refusals), client_context(own)
+        server_context(own, verify_clients=True, monitor=refusals), client_context(own)
     )
 
 
@@ -77,9 +77,9 @@ async def running(*transports: PeerTransport) -> AsyncIterator[None]:
 
 
 def test_https_stays_with_the_address() -> None:
-    assert address_of("https://h:2380") == "https://h:2380"
-    assert address_of("http://h:2380") == "h:2380"
-    assert address_of("h:2380") == "h:2380"
+    assert peer_url_to_address("https://h:2380") == "https://h:2380"
+    assert peer_url_to_address("http://h:2380") == "h:2380"
+    assert peer_url_to_address("h:2380") == "h:2380"
 
 
 def test_members_talk_under_mutual_tls(run, ca: Authority) -> None:
@@ -91,7 +91,7 @@ def test_members_talk_under_mutual_tls(run, ca: Authority) -> None:
         first.set_peers({2: [f"https://127.0.0.1:{two}"]})
         second.set_peers({1: [f"https://127.0.0.1:{one}"]})
         async with running(first, second):
-            await until(lambda: first.connected() and second.connected())
+            await until(lambda: first.connected_peers() and second.connected_peers())
             payload = random.Random(1).randbytes(3 << 20)
             assert await first.call(2, "echo", payload, 10.0) == b"echo" + payload
             second.send(heartbeat(2, 1, 5))
@@ -105,8 +105,8 @@ def test_members_talk_under_mutual_tls(run, ca: Authority) -> None:
 def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_path) -> None:
     told: list[str] = []
 
-    class Told(Refusals):
-        def note(self, reason: str) -> None:
+    class Told(HandshakeMonitor):
+        def record_failure(self, reason: str) -> None:
             told.append(reason)
 
     async def main() -> None:
@@ -133,8 +133,8 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
             alert = "does not trust this certificate's authority"
             await until(lambda: any(alert in why for _, why in heard_second.disconnected))
             await until(lambda: told)
-            assert not first.connected()
-            assert not second.connected()
+            assert not first.connected_peers()
+            assert not second.connected_peers()
             assert not first.inbound_members()
 
     run(main())
@@ -142,7 +142,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
 
 
 def test_tls_and_none_do_not_mix(run, ca: Authority) -> None:
-    refusals = Refusals("peer")
+    refusals = HandshakeMonitor("peer")
 
     async def main() -> None:
         ports = free_ports()
@@ -152,7 +152,7 @@ def test_tls_and_none_do_not_mix(run, ca: Authority) -> None:
         second, heard = member(2, two, tls)
         second.set_peers({1: [f"http://127.0.0.1:{one}"]})
         async with running(first, second):
-            await until(lambda: heard.disconnected and refusals.total)
+            await until(lambda: heard.disconnected and refusals.failure_count)
         assert not first.inbound_members()
 
     run(main())

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.tls.authority import find_authority, read_pem
+from dqlite_py.system.tls.authority import find_ca_bundle, read_pem
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, server_context
 from tests.kit.pki import Authority, Pair, encrypt_key
 from tests.kit.tls_servers import ask, echoing, subject
@@ -132,9 +132,9 @@ def test_a_file_of_several_is_read_whole_and_in_any_order(ca: Authority) -> None
 def test_a_key_beside_the_authority_is_told_nobody(ca: Authority, tmp_path: Path) -> None:
     server = ca.issue("server")
     bundle = ca.path.read_bytes()
-    assert find_authority(files(server, ca)) == bundle
+    assert find_ca_bundle(files(server, ca)) == bundle
     ca.path.write_bytes(bundle + server.key.read_bytes())
-    assert find_authority(files(server, ca)) == bundle
+    assert find_ca_bundle(files(server, ca)) == bundle
 
 
 def archive(pair: Pair) -> bytes:

@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.contexts import (
-    REVOKED,
-    FollowingContext,
-    Refusals,
+    REVOKED_MESSAGE,
+    HandshakeMonitor,
+    ReloadingTlsContext,
     TlsFiles,
     client_context,
     server_context,
@@ -29,11 +29,14 @@ def ca(tmp_path: Path) -> Authority:
 
 
 def serving(
-    ca: Authority, revoked: Path, authorities: Path | None = None, refusals: Refusals | None = None
-) -> FollowingContext:
+    ca: Authority,
+    revoked: Path,
+    authorities: Path | None = None,
+    refusals: HandshakeMonitor | None = None,
+) -> ReloadingTlsContext:
     pair = ca.issue("server")
     paths = (pair.certificate, pair.key, authorities or ca.path, revoked)
-    return server_context(TlsFiles(*map(str, paths)), verify_clients=True, refusals=refusals)
+    return server_context(TlsFiles(*map(str, paths)), verify_clients=True, monitor=refusals)
 
 
 async def admits(port: int, ca: Authority, shown: Pair) -> bool:
@@ -45,7 +48,7 @@ async def admits(port: int, ca: Authority, shown: Pair) -> bool:
     return True
 
 
-def admitted(server: FollowingContext, ca: Authority, *shown: Pair) -> list[bool]:
+def admitted(server: ReloadingTlsContext, ca: Authority, *shown: Pair) -> list[bool]:
     async def main() -> list[bool]:
         async with echoing(server) as port:
             return [await admits(port, ca, one) for one in shown]
@@ -59,10 +62,10 @@ def test_who_is_in_the_list_is_refused_whatever_its_form_and_date(
     ca: Authority, days: float, encoding: Encoding
 ) -> None:
     good, bad = ca.issue("good"), ca.issue("bad")
-    refusals = Refusals("client")
+    refusals = HandshakeMonitor("client")
     server = serving(ca, ca.revoke(bad, days=days, encoding=encoding), refusals=refusals)
     assert admitted(server, ca, good, bad, good) == [True, False, True]
-    assert refusals.total == 1
+    assert refusals.failure_count == 1
 
 
 def test_clients_of_an_authority_without_a_list_are_let_in(ca: Authority, tmp_path: Path) -> None:
@@ -115,9 +118,9 @@ def test_the_list_follows_its_file_and_the_last_good_one_stays(ca: Authority, ca
 
 def test_the_reason_is_logged(ca: Authority, caplog) -> None:
     bad = ca.issue("bad")
-    server = serving(ca, ca.revoke(bad), refusals=Refusals("client"))
+    server = serving(ca, ca.revoke(bad), refusals=HandshakeMonitor("client"))
     assert admitted(server, ca, bad) == [False]
-    assert [one.reason for one in caplog.records if hasattr(one, "reason")] == [REVOKED]
+    assert [one.reason for one in caplog.records if hasattr(one, "reason")] == [REVOKED_MESSAGE]
 
 
 def test_a_list_that_can_not_be_read_refuses_the_start(ca: Authority, tmp_path: Path) -> None:

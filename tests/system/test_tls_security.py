@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from dqlite_py.cli.main import main as command_line
-from dqlite_py.cluster.tokens import Token
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ServerConfig, load
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.server.membership import enter_cluster
-from dqlite_py.server.tls import Security, secure
+from dqlite_py.server.membership import open_or_join_cluster
+from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
 from tests.kit.pki import Authority, Pair
@@ -47,8 +47,8 @@ def config(data_dir: str, **flags: object) -> ServerConfig:
     return load({**own, **given}, {}, {})
 
 
-def secured(datadir: DataDir, **flags: object) -> Security:
-    return secure(config(datadir.path, **flags), datadir, OsDisk())
+def secured(datadir: DataDir, **flags: object) -> ServerTls:
+    return load_server_tls(config(datadir.path, **flags), datadir, OsDisk())
 
 
 def given_pair(ca: Authority, prefix: str = "", name: str = "server") -> dict[str, object]:
@@ -58,17 +58,17 @@ def given_pair(ca: Authority, prefix: str = "", name: str = "server") -> dict[st
 
 def test_nothing_asked_for_is_nothing_made(datadir: DataDir) -> None:
     security = secured(datadir)
-    assert (security.clients, security.authority, security.peers) == (None, None, None)
+    assert (security.client_context, security.client_ca, security.peer_tls) == (None, None, None)
     assert not Path(datadir.pki_path).exists()
 
 
 def test_clients_are_offered_both_http_versions(datadir: DataDir, ca: Authority) -> None:
     security = secured(datadir, **given_pair(ca), listen_client_urls=CLIENT_URL)
-    assert security.clients is not None
-    trusting = TlsFiles(authorities=str(ca.path))
+    assert security.client_context is not None
+    trusting = TlsFiles(ca_bundle=str(ca.path))
 
     async def main() -> None:
-        async with echoing(security.clients) as port:
+        async with echoing(security.client_context) as port:
             for protocol in ("h2", "http/1.1"):
                 spoken = await ask(port, client_context(trusting, alpn=[protocol]))
                 assert spoken.selected_alpn_protocol() == protocol
@@ -95,8 +95,8 @@ def test_clients_are_verified_and_versions_bounded_as_the_settings_say(
         return client_context(TlsFiles(*(shown or ("", "")), str(ca.path)))
 
     async def main() -> None:
-        assert security.clients is not None
-        async with echoing(security.clients) as port:
+        assert security.client_context is not None
+        async with echoing(security.client_context) as port:
             spoken = await ask(port, showing(known))
             assert spoken.cipher() == ("ECDHE-ECDSA-AES256-GCM-SHA384", "TLSv1.2", 256)
             for pair in (None, revoked):
@@ -114,18 +114,18 @@ def test_own_certificates_serve_clients_and_peers(datadir: DataDir) -> None:
         listen_client_urls=CLIENT_URL,
         listen_peer_urls=PEER_URL,
     )
-    assert security.clients is not None
-    assert security.peers is not None
-    assert security.authority is not None
-    bundle = Path(datadir.authority_path)
-    assert bundle.read_bytes() == security.authority.pem()
+    assert security.client_context is not None
+    assert security.peer_tls is not None
+    assert security.client_ca is not None
+    bundle = Path(datadir.ca_bundle_path)
+    assert bundle.read_bytes() == security.client_ca.pem()
 
     async def main() -> None:
-        async with echoing(security.clients) as port:
-            await ask(port, client_context(TlsFiles(authorities=str(bundle))))
-        async with echoing(security.peers.listening) as port:
+        async with echoing(security.client_context) as port:
+            await ask(port, client_context(TlsFiles(ca_bundle=str(bundle))))
+        async with echoing(security.peer_tls.server_context) as port:
             # Another member's certificate vouches for itself alone, so nobody looks at it.
-            await ask(port, security.peers.dialling, "127.0.0.2")
+            await ask(port, security.peer_tls.client_context, "127.0.0.2")
 
     asyncio.run(main())
     kept = {one.name: one.stat().st_mode & 0o777 for one in Path(datadir.pki_path).iterdir()}
@@ -143,7 +143,7 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
         peer_client_key_file=str(shown.key),
         listen_peer_urls=PEER_URL,
     )
-    assert security.peers is not None
+    assert security.peer_tls is not None
     names: list[str] = []
 
     async def main() -> None:
@@ -153,10 +153,12 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
             await writer.drain()
             writer.close()
 
-        tls: Any = security.peers
-        async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls.listening) as server:
+        tls: Any = security.peer_tls
+        async with await asyncio.start_server(
+            serve, "127.0.0.1", 0, ssl=tls.server_context
+        ) as server:
             port = server.sockets[0].getsockname()[1]
-            assert subject(await ask(port, tls.dialling)) == "server"
+            assert subject(await ask(port, tls.client_context)) == "server"
 
     asyncio.run(main())
     assert names == ["shown"]
@@ -165,10 +167,10 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
 def test_failed_handshakes_are_told_with_their_port(datadir: DataDir, ca: Authority) -> None:
     told: list[str] = []
     settings = config(datadir.path, **given_pair(ca), listen_client_urls=CLIENT_URL)
-    security = secure(settings, datadir, OsDisk(), told.append)
+    security = load_server_tls(settings, datadir, OsDisk(), told.append)
 
     async def main() -> None:
-        async with echoing(security.clients) as port:
+        async with echoing(security.client_context) as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
             assert (await reader.readline()).startswith(b"HTTP/1.1 400")
@@ -193,31 +195,31 @@ def test_a_missing_file_refuses_to_start_and_lets_the_directory_go(
     settings = config(str(tmp_path / "data"), **flags)
     for _ in range(2):
         with pytest.raises(StartRefused, match=r"server\.key: No such file"):
-            asyncio.run(enter_cluster(settings, OsDisk()))
+            asyncio.run(open_or_join_cluster(settings, OsDisk()))
 
 
 def test_the_printed_token_pins_the_authority(tmp_path: Path, ca: Authority, capsys) -> None:
     data = str(tmp_path / "data")
     flags = {**given_pair(ca), "trusted_ca_file": str(ca.path)}
     settings = config(data, **flags, listen_client_urls=CLIENT_URL, token="open-sesame")
-    asyncio.run(enter_cluster(settings, OsDisk())).datadir.close()
+    asyncio.run(open_or_join_cluster(settings, OsDisk())).datadir.close()
     assert command_line(["token", "--data-dir", data]) == 0
     printed = capsys.readouterr().out.strip()
-    assert printed == Token.parse("open-sesame").pinned_to(ca.path.read_bytes())
+    assert printed == ClusterToken.parse("open-sesame").with_ca_pin(ca.path.read_bytes())
     # Without TLS there is nothing to pin any more.
-    asyncio.run(enter_cluster(config(data), OsDisk())).datadir.close()
+    asyncio.run(open_or_join_cluster(config(data), OsDisk())).datadir.close()
     assert command_line(["token", "--data-dir", data]) == 0
     assert capsys.readouterr().out.strip() == "open-sesame"
 
 
 def test_a_cluster_is_founded_with_its_own_pin_or_none(tmp_path: Path, ca: Authority) -> None:
     flags = {**given_pair(ca), "trusted_ca_file": str(ca.path), "listen_client_urls": CLIENT_URL}
-    token = Token.parse("open-sesame")
-    other = config(str(tmp_path / "a"), **flags, token=token.pinned_to(b"other"))
+    token = ClusterToken.parse("open-sesame")
+    other = config(str(tmp_path / "a"), **flags, token=token.with_ca_pin(b"other"))
     with pytest.raises(StartRefused, match="certificate authority"):
-        asyncio.run(enter_cluster(other, OsDisk()))
-    own = config(str(tmp_path / "b"), **flags, token=token.pinned_to(ca.path.read_bytes()))
-    home = asyncio.run(enter_cluster(own, OsDisk()))
+        asyncio.run(open_or_join_cluster(other, OsDisk()))
+    own = config(str(tmp_path / "b"), **flags, token=token.with_ca_pin(ca.path.read_bytes()))
+    home = asyncio.run(open_or_join_cluster(own, OsDisk()))
     home.datadir.close()
     assert home.datadir.load_token() == "open-sesame"
 
@@ -227,9 +229,9 @@ def test_the_authority_follows_its_file(datadir: DataDir, ca: Authority, tmp_pat
     security = secured(
         datadir, **flags, trusted_ca_file=str(ca.path), listen_client_urls=CLIENT_URL
     )
-    assert security.authority is not None
+    assert security.client_ca is not None
     both = ca.path.read_bytes() + Authority(tmp_path / "other", "other").path.read_bytes()
     ca.path.write_bytes(both)
-    assert security.authority.pem() == both
+    assert security.client_ca.pem() == both
     Path(str(flags["key_file"])).unlink()
-    assert security.authority.pem() == both
+    assert security.client_ca.pem() == both

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, server_context
-from dqlite_py.system.tls.self_signed import ensure_pair, now_utc
+from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
 from tests.kit.tls_servers import ask, echoing
 
 HOSTS = ["127.0.0.1", "localhost", "::1"]
@@ -15,13 +15,13 @@ HOSTS = ["127.0.0.1", "localhost", "::1"]
 
 def ensure(folder: Path, hosts: list[str] = HOSTS, days: float = 0.0) -> tuple[str, str]:
     now = now_utc() + timedelta(days=days)
-    return ensure_pair(str(folder), "client", hosts, validity_years=1, now=now)
+    return ensure_key_pair(str(folder), "client", hosts, validity_years=1, now=now)
 
 
 def test_a_pair_serves_its_hosts_and_vouches_for_itself(tmp_path: Path) -> None:
     certificate, key = ensure(tmp_path / "pki")
     server = server_context(TlsFiles(certificate, key), verify_clients=False)
-    client = client_context(TlsFiles(authorities=certificate))
+    client = client_context(TlsFiles(ca_bundle=certificate))
 
     async def main() -> None:
         async with echoing(server) as port:

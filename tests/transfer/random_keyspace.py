@@ -15,7 +15,7 @@ from dqlite_py.pb import auth_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.transfer import keyspace
 from dqlite_py.transfer.bolt import MAX_KEY_BYTES
-from dqlite_py.transfer.keyspace import Change
+from dqlite_py.transfer.keyspace import KeyChange
 
 LEASE_IDS = (-(2**63), -(2**32), -1, 1, 255, 256, 2**32, 2**63 - 1)
 TTLS_S = (600, 2**31, 9_000_000_000)  # the last is etcd's maximum
@@ -32,7 +32,7 @@ class RandomKeyspace:
         lease_ids = {*random.sample(LEASE_IDS, 4), *(random.getrandbits(63) for _ in range(3))}
         self.leases = {lease: random.choice(TTLS_S) for lease in sorted(lease_ids)}
         self.live: dict[bytes, kv_pb2.KeyValue] = {}
-        self.changes: list[Change] = []
+        self.changes: list[KeyChange] = []
         self.revision = random.choice((1, 1, 2**31 - 50, 2**32 - 50, keyspace.REVISION_LIMIT - 999))
         first = self.revision
         self._value_bytes = random.choice((VALUE_BYTES, (2100,), (1180,), (0, 1)))
@@ -54,8 +54,8 @@ class RandomKeyspace:
         for sub, key in enumerate(random.sample(self._keys, random.randint(1, self._max_batch))):
             before = self.live.pop(key, None)
             if before is not None and random.random() < 0.2:
-                change_id = store.row_id(self.revision, sub, store.TOMBSTONE)
-                self.changes.append(Change(change_id, key, 0, 0, 0, None))
+                change_id = store.row_id(self.revision, sub, store.TOMBSTONE_BIT)
+                self.changes.append(KeyChange(change_id, key, 0, 0, 0, None))
                 continue
             self.live[key] = pair = kv_pb2.KeyValue(
                 key=key,
@@ -66,7 +66,7 @@ class RandomKeyspace:
                 lease=random.choice((0, random.choice(list(self.leases)))),
             )
             fields = pair.create_revision, pair.version, pair.lease, pair.value
-            self.changes.append(Change(store.row_id(self.revision, sub, 0), key, *fields))
+            self.changes.append(KeyChange(store.row_id(self.revision, sub, 0), key, *fields))
 
     def _name(self) -> str:
         prefix = "".join(self.random.choices("aZ\0 \u00e9\uffff\U0001f600", k=3))
@@ -95,13 +95,13 @@ class RandomKeyspace:
         """Write the keyspace as a snapshot, and return its users and roles."""
         state = AuthState()
         with TemporaryDirectory(dir=path.parent) as directory:
-            with keyspace.created(directory) as session:
+            with keyspace.create_keyspace(directory) as session:
                 with session:
                     for lease, ttl_s in self.leases.items():
-                        leases.grant(session, lease, ttl_s)
+                        leases.insert_lease(session, lease, ttl_s)
                     for request in self._auth_requests():
-                        state = tables.change(session, state, request)
-                keyspace.add(session, self.changes)
-                keyspace.finish(session, self.revision, self.compact_revision)
-            keyspace.save(directory, str(path))
+                        state = tables.apply_change(session, state, request)
+                keyspace.append_changes(session, self.changes)
+                keyspace.finish_import(session, self.revision, self.compact_revision)
+            keyspace.save_snapshot(directory, str(path))
         return state

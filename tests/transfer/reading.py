@@ -7,13 +7,13 @@ from typing import Any
 
 import apsw
 
-from dqlite_py.backup.archive import Archive
+from dqlite_py.backup.archive import SnapshotFileReader
 from dqlite_py.cli.main import main
 
 
 def keyspace(snapshot: Path, folder: Path) -> apsw.Connection:
     """Extract the keyspace of a snapshot into a directory, and open it."""
-    with Archive(str(snapshot)) as archive:
+    with SnapshotFileReader(str(snapshot)) as archive:
         archive.extract(archive.manifest.databases[0], str(folder / "etcd.sqlite"))
     return apsw.Connection(str(folder / "etcd.sqlite"))
 

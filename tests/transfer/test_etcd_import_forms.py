@@ -30,9 +30,11 @@ def snapshot(roles: Sequence[Role] = (), users: Sequence[User] = (), revision: i
     file = BytesIO()
     writer = BoltWriter(file)
     pair = kv_pb2.KeyValue(key=b"a", value=b"1", create_revision=revision, version=1)
-    writer.add(b"key", [(revision.to_bytes(8, "big") + b"_" + bytes(8), pair.SerializeToString())])
-    writer.add(b"authRoles", [(role.name, role.SerializeToString()) for role in roles])
-    writer.add(b"authUsers", [(user.name, user.SerializeToString()) for user in users])
+    writer.add_bucket(
+        b"key", [(revision.to_bytes(8, "big") + b"_" + bytes(8), pair.SerializeToString())]
+    )
+    writer.add_bucket(b"authRoles", [(role.name, role.SerializeToString()) for role in roles])
+    writer.add_bucket(b"authUsers", [(user.name, user.SerializeToString()) for user in users])
     writer.finish()
     return file.getvalue() + sha256(file.getvalue()).digest()
 
@@ -53,7 +55,7 @@ def command(content: bytes, directory: Path) -> list[str]:
 def imported_auth(content: bytes, directory: Path) -> AuthState:
     assert main(command(content, directory)) == 0
     with closing(keyspace(directory / "out.zip", directory)) as session:
-        return tables.load(session)
+        return tables.load_state(session)
 
 
 ZIPS = {

@@ -69,12 +69,14 @@ def test_an_imported_snapshot_matches_etcds_responses(etcd, saved, tmp_path) -> 
         revision = etcd.client.revision()
         assert store.current_revision(session) == revision
         for asked in (300, 350, revision - 2, revision):
-            rows = store.select(session, b"\0", store.FROM_KEY, store.bound(asked), with_value=True)
+            rows = store.select_range(
+                session, b"\0", store.OPEN_RANGE_END, store.row_id_bound(asked), with_value=True
+            )
             expected = etcd.client.range(b"\0", b"\0", revision=asked).kvs
-            assert list(map(store.key_value, rows)) == list(expected), asked
-        assert leases.load(session) == [(LEASE, 600)]
-        assert leases.keys(session, LEASE) == [b"leased"]
-        state = tables.load(session)
+            assert list(map(store.to_key_value, rows)) == list(expected), asked
+        assert leases.load_leases(session) == [(LEASE, 600)]
+        assert leases.keys_of_lease(session, LEASE) == [b"leased"]
+        state = tables.load_state(session)
         assert state.users["ann"].roles == ("reader",)
         assert state.roles["reader"][0][:2] == (b"key/", b"key0")
         assert not state.enabled

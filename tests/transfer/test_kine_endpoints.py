@@ -9,11 +9,11 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.transfer import kine_endpoints
-from dqlite_py.transfer.kine_endpoints import K3S_SERVER_DIR, TlsFiles
+from dqlite_py.transfer.kine_endpoints import K3S_SERVER_DIR, DatastoreTlsFiles
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import refusal
 
-NO_TLS, CA = TlsFiles(), TlsFiles("ca.crt")
+NO_TLS, CA = DatastoreTlsFiles(), DatastoreTlsFiles("ca.crt")
 
 POSTGRESQL = {
     "postgres://": {"user": "postgres", "password": "postgres", "host": "localhost"},
@@ -34,7 +34,7 @@ POSTGRESQL = {
 
 @pytest.mark.parametrize(("endpoint", "expected"), POSTGRESQL.items())
 def test_postgresql_endpoints(endpoint: str, expected: dict[str, str]) -> None:
-    parsed = kine_endpoints.postgresql(endpoint, NO_TLS)
+    parsed = kine_endpoints.parse_postgresql(endpoint, NO_TLS)
     assert parsed.parameters == {"dbname": "kubernetes", **expected}
 
 
@@ -59,15 +59,17 @@ MYSQL = {
 @pytest.mark.parametrize(("endpoint", "expected"), MYSQL.items())
 def test_mysql_endpoints(endpoint: str, expected: dict[str, object]) -> None:
     defaults = {"user": "root", "password": b"", "database": "kubernetes"}
-    assert kine_endpoints.mysql(endpoint, NO_TLS).parameters == {**defaults, **expected}
+    assert kine_endpoints.parse_mysql(endpoint, NO_TLS).parameters == {**defaults, **expected}
 
 
 def test_tls_files_turn_on_verification_unless_the_endpoint_says_otherwise() -> None:
-    assert kine_endpoints.postgresql("postgres://db", CA).parameters["sslmode"] == "verify-full"
-    parsed = kine_endpoints.postgresql("postgres://db?sslmode=require", CA)
+    assert (
+        kine_endpoints.parse_postgresql("postgres://db", CA).parameters["sslmode"] == "verify-full"
+    )
+    parsed = kine_endpoints.parse_postgresql("postgres://db?sslmode=require", CA)
     assert (parsed.parameters["sslmode"], parsed.parameters["sslrootcert"]) == ("require", "ca.crt")
-    assert kine_endpoints.mysql("mysql://", CA).tls_mode == "true"
-    assert kine_endpoints.mysql("mysql:///?tls=skip-verify", CA).tls_mode == "skip-verify"
+    assert kine_endpoints.parse_mysql("mysql://", CA).tls_mode == "true"
+    assert kine_endpoints.parse_mysql("mysql:///?tls=skip-verify", CA).tls_mode == "skip-verify"
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.auth import tables
 from dqlite_py.cli.main import main
 from dqlite_py.kv import leases, store
-from dqlite_py.transfer.bolt import MAX_KEY_BYTES, PAGE_BYTES, Bolt, BoltWriter
+from dqlite_py.transfer.bolt import MAX_KEY_BYTES, PAGE_BYTES, BoltReader, BoltWriter
 from dqlite_py.transfer.etcd_file import ETCD_3_5_LEASE_IDS
 from tests.kit.processes import Cluster, run
 from tests.kit.products import NEWER, OLDER, Etcd, etcd_binary
@@ -63,10 +63,10 @@ def test_every_branch_page_has_two_children_at_any_size(key_bytes: int, tmp_path
         elements = [(number.to_bytes(key_bytes, "big"), bytes(2100)) for number in range(count)]
         with path.open("w+b") as file:
             writer = BoltWriter(file)
-            writer.add(b"bucket", elements)
+            writer.add_bucket(b"bucket", elements)
             writer.finish()
             file.flush()
-            assert list(Bolt(file).bucket(b"bucket")) == elements
+            assert list(BoltReader(file).bucket(b"bucket")) == elements
         assert min(children_of_branch_pages(path)) >= 2, count
 
 
@@ -90,11 +90,13 @@ def test_an_export_imports_as_it_was(seed: int, tmp_path: Path) -> None:
     assert main(["export", "etcd", ours, theirs]) == 0
     assert main(["import", "etcd", theirs, back]) == 0
     with closing(keyspace(Path(back), tmp_path)) as session:
-        rows = store.select(session, b"\0", store.FROM_KEY, store.EVERYTHING, with_value=True)
-        assert {row.key: store.key_value(row) for row in rows} == model.live
+        rows = store.select_range(
+            session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID, with_value=True
+        )
+        assert {row.key: store.to_key_value(row) for row in rows} == model.live
         assert store.current_revision(session) == model.revision
-        assert dict(leases.load(session)) == model.leases
-        imported = tables.load(session)
+        assert dict(leases.load_leases(session)) == model.leases
+        imported = tables.load_state(session)
     assert (imported.users, imported.roles) == (auth.users, auth.roles)
 
 

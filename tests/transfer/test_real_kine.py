@@ -89,11 +89,11 @@ def test_a_real_kine_database_round_trips(program: Path, tmp_path: Path) -> None
 
     with closing(keyspace(there, tmp_path)) as session:
         assert store.current_revision(session) == newest
-        assert store.get_meta(session, store.COMPACT_REVISION, 0) == compacted - 40
-        assert [ttl for _, ttl in leases.load(session)] == [3600]
+        assert store.get_meta(session, store.META_COMPACT_REVISION, 0) == compacted - 40
+        assert [ttl for _, ttl in leases.load_leases(session)] == [3600]
         for revision, answer in zip((compacted - 40, compacted, newest), expected, strict=True):
-            rows = store.select(session, *ALL, store.bound(revision), with_value=True)
-            assert pairs(map(store.key_value, rows)) == answer, revision
+            rows = store.select_range(session, *ALL, store.row_id_bound(revision), with_value=True)
+            assert pairs(map(store.to_key_value, rows)) == answer, revision
 
     assert main(["export", "kine", str(there), str(back)]) == 0
     with running(program, back) as kine:
@@ -115,8 +115,10 @@ def test_a_running_kine_is_imported_through_its_api(program: Path, tmp_path: Pat
         expected = pairs(kine.range(b"/", b"0").kvs)
     assert "no history" in capsys.readouterr().err
     with closing(keyspace(there, tmp_path)) as session:
-        rows = store.select(session, b"\0", store.FROM_KEY, store.EVERYTHING, with_value=True)
-        assert pairs(map(store.key_value, rows)) == expected
+        rows = store.select_range(
+            session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID, with_value=True
+        )
+        assert pairs(map(store.to_key_value, rows)) == expected
         assert store.current_revision(session) == revision
-        assert store.get_meta(session, store.COMPACT_REVISION, 0) == revision
-        assert {ttl_s for _, ttl_s in leases.load(session)} == {EVENT_TTL_S}
+        assert store.get_meta(session, store.META_COMPACT_REVISION, 0) == revision
+        assert {ttl_s for _, ttl_s in leases.load_leases(session)} == {EVENT_TTL_S}

@@ -11,7 +11,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.backup.archive import Archive
+from dqlite_py.backup.archive import SnapshotFileReader
 from dqlite_py.cli.main import main
 from dqlite_py.kv import leases, store
 from dqlite_py.pb import rpc_pb2
@@ -39,9 +39,9 @@ def played(tmp_path: Path) -> KineWriter:
 
 def kept(session: apsw.Connection, revision: int) -> list[tuple]:
     """Return what the keyspace lists at a revision, as ``listed`` does."""
-    ttls = dict(leases.load(session))
-    bound = store.bound(revision)
-    rows = store.select(session, b"\0", store.FROM_KEY, bound, with_value=True)
+    ttls = dict(leases.load_leases(session))
+    bound = store.row_id_bound(revision)
+    rows = store.select_range(session, b"\0", store.OPEN_RANGE_END, bound, with_value=True)
     return [
         (row.key.decode(), row.mod_revision, row.create_revision, ttls.get(row.lease, 0), row.value)
         for row in rows
@@ -69,7 +69,7 @@ def test_every_revision_reads_as_it_would_from_kine(played, tmp_path, capsys) ->
 
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
         assert store.current_revision(session) == ROWS
-        assert store.get_meta(session, store.COMPACT_FINISHED, 0) == COMPACTED
+        assert store.get_meta(session, store.META_COMPACT_FINISHED, 0) == COMPACTED
         for revision in (COMPACTED, COMPACTED + 1, 2000, ROWS - 1, ROWS):
             expected = list(listed(played.connection, revision))
             assert kept(session, revision) == as_etcd(expected), revision
@@ -85,24 +85,24 @@ def test_versions_are_counted_and_keys_are_attached_to_leases(played, tmp_path) 
     query = "SELECT value FROM kine WHERE name='compact_rev_key_apiserver' ORDER BY id DESC"
     version, _, value = played.connection.execute(query).fetchone()[0].partition(b"|")
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
-        mine = store.find(session, b"/registry/pods/mine", store.EVERYTHING, with_value=True)
-        marker = store.find(session, b"compact_rev_key", store.EVERYTHING, with_value=True)
+        mine = store.find_key(session, b"/registry/pods/mine", store.UNBOUNDED_ID, with_value=True)
+        marker = store.find_key(session, b"compact_rev_key", store.UNBOUNDED_ID, with_value=True)
         assert mine is not None
         assert marker is not None
         assert (mine.version, mine.create_revision, mine.mod_revision) == (3, ROWS + 1, ROWS + 3)
         assert (marker.version, marker.value) == (int(version), value)
 
-        hanging = set(leases.attached_keys(session))
+        hanging = set(leases.all_attached_keys(session))
         events = {key.encode() for key, *_ in kept(session, ROWS) if key.startswith(EVENT)}
         assert hanging == events
-        assert {ttl_s for _, ttl_s in leases.load(session)} == {EVENT_TTL_S}
+        assert {ttl_s for _, ttl_s in leases.load_leases(session)} == {EVENT_TTL_S}
 
 
 def test_a_manually_written_row_is_read_as_kine_would_read_it(played, tmp_path) -> None:
     played.connection.execute("INSERT INTO kine(name, created, value) VALUES('/mine', 1, 'text')")
     assert main(["import", "kine", str(tmp_path / "state.db"), str(tmp_path / "out.zip")]) == 0
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
-        mine = store.find(session, b"/mine", store.EVERYTHING, with_value=True)
+        mine = store.find_key(session, b"/mine", store.UNBOUNDED_ID, with_value=True)
     assert mine is not None
     assert (mine.value, mine.lease, mine.create_revision) == (b"text", 0, ROWS + 1)
 
@@ -129,7 +129,7 @@ def test_the_database_may_be_in_use_and_gets_no_side_files(played, tmp_path) -> 
 
     found = []
     for folder in (tmp_path, stopped):
-        with Archive(f"{tmp_path}/{folder.name}.zip") as archive:
+        with SnapshotFileReader(f"{tmp_path}/{folder.name}.zip") as archive:
             found.append((archive.manifest.revision, archive.manifest.databases[0].sha256))
     assert found[0] == found[1]
 
@@ -158,48 +158,52 @@ def test_an_import_and_export_look_the_same_to_kine(played, tmp_path) -> None:
 
 def test_keys_that_changed_together_get_revisions_of_their_own(tmp_path) -> None:
     """A lease expires, and then a transaction puts two keys. kine can represent neither."""
-    changes = store.Changes()
-    with made.created(str(tmp_path)) as session:
-        leases.grant(session, 7, 60)
+    changes = store.KeyWriter()
+    with made.create_keyspace(str(tmp_path)) as session:
+        leases.insert_lease(session, 7, 60)
 
         def put(*keys: bytes, lease: int = 0) -> None:
-            changes.begin()
+            changes.begin_request()
             for key in keys:
                 changes.put(session, rpc_pb2.PutRequest(key=key, value=key, lease=lease))
 
         put(b"a", lease=7)
         put(b"b", lease=7)
         put(b"c")
-        changes.begin()
-        changes.revoke(session, 7)
+        changes.begin_request()
+        changes.revoke_lease(session, 7)
         put(b"d")
-        assert kine.settle(session) == 5
-        rows = [written.row for written in kine.rows(session, 5)]
-        assert [(row.id, row.name) for row in rows] == [(1, kine.MARKER), (4, b"c"), (6, b"d")]
+        assert kine.split_revisions(session) == 5
+        rows = [written.row for written in kine.export_rows(session, 5)]
+        assert [(row.id, row.name) for row in rows] == [
+            (1, kine.COMPACT_MARKER_KEY),
+            (4, b"c"),
+            (6, b"d"),
+        ]
 
         put(b"e", b"f")
         put(b"c")
-        assert kine.settle(session) == 8
-        rows = [written.row for written in kine.rows(session, 8)]
+        assert kine.split_revisions(session) == 8
+        rows = [written.row for written in kine.export_rows(session, 8)]
         found = {row.name: (row.id, row.create_revision or row.id) for row in rows[1:]}
         assert found == {b"c": (8, 4), b"d": (6, 6), b"e": (7, 7), b"f": (9, 7)}
 
 
 def test_the_current_revision_survives_the_removal_of_its_changes(tmp_path) -> None:
     """One lease expired last, and another is being revoked, so its keys must still expire."""
-    changes = store.Changes()
-    with made.created(str(tmp_path)) as session:
+    changes = store.KeyWriter()
+    with made.create_keyspace(str(tmp_path)) as session:
         for lease in (7, 8):
-            leases.grant(session, lease, 60)
+            leases.insert_lease(session, lease, 60)
         for key, lease in ((b"a", 7), (b"b", 7), (b"c", 8)):
-            changes.begin()
+            changes.begin_request()
             changes.put(session, rpc_pb2.PutRequest(key=key, lease=lease))
-        leases.begin_end(session, 8)
-        changes.begin()
-        changes.revoke(session, 7)
-        written = [one.row for one in kine.rows(session, kine.settle(session))]
+        leases.mark_expired(session, 8)
+        changes.begin_request()
+        changes.revoke_lease(session, 7)
+        written = [one.row for one in kine.export_rows(session, kine.split_revisions(session))]
         found = [(row.id, row.name, row.deleted, row.lease) for row in written]
-        assert found == [(1, kine.MARKER, 0, 0), (4, b"c", 0, 1), (5, b"gap-5", 1, 0)]
+        assert found == [(1, kine.COMPACT_MARKER_KEY, 0, 0), (4, b"c", 0, 1), (5, b"gap-5", 1, 0)]
 
 
 def test_a_file_that_is_not_a_kine_database_is_refused_in_one_line(

@@ -9,14 +9,14 @@ import pytest
 from dqlite_py.vfs.wal import (
     FIRST_REGION_FRAMES,
     FRAME_HEADER_BYTES,
-    REGION_FRAMES,
+    INDEX_REGION_FRAMES,
     WAL_HEADER_BYTES,
     VirtualWal,
     _locate,
 )
 
 PAGE_SIZE = 512
-SECOND_END = FIRST_REGION_FRAMES + REGION_FRAMES
+SECOND_END = FIRST_REGION_FRAMES + INDEX_REGION_FRAMES
 
 
 @pytest.mark.parametrize(
@@ -24,9 +24,9 @@ SECOND_END = FIRST_REGION_FRAMES + REGION_FRAMES
     [
         (1, 0, 0, FIRST_REGION_FRAMES),
         (FIRST_REGION_FRAMES, 0, FIRST_REGION_FRAMES - 1, FIRST_REGION_FRAMES),
-        (FIRST_REGION_FRAMES + 1, 1, 0, REGION_FRAMES),
-        (SECOND_END, 1, REGION_FRAMES - 1, REGION_FRAMES),
-        (SECOND_END + 1, 2, 0, REGION_FRAMES),
+        (FIRST_REGION_FRAMES + 1, 1, 0, INDEX_REGION_FRAMES),
+        (SECOND_END, 1, INDEX_REGION_FRAMES - 1, INDEX_REGION_FRAMES),
+        (SECOND_END + 1, 2, 0, INDEX_REGION_FRAMES),
     ],
 )
 def test_frames_at_the_ends_of_regions_are_found(
@@ -41,4 +41,4 @@ def test_an_overwritten_frame_does_not_stay_a_commit() -> None:
         header = struct.pack(">II", number, commit_size).ljust(FRAME_HEADER_BYTES, b"\0")
         wal.xWrite(header, WAL_HEADER_BYTES)
         wal.xWrite(bytes(PAGE_SIZE), WAL_HEADER_BYTES + FRAME_HEADER_BYTES)
-        assert (wal.numbers, wal.commit_sizes) == ([number], [commit_size])
+        assert (wal.page_numbers, wal.commit_sizes) == ([number], [commit_size])

@@ -18,8 +18,12 @@ from dqlite_py.vfs.frames import (
     encode_deltas,
     has_deltas,
 )
-from dqlite_py.vfs.genesis import genesis_image, page_count_of, page_size_of
-from dqlite_py.vfs.wal import LOST
+from dqlite_py.vfs.genesis import (
+    empty_database_image,
+    page_count_from_header,
+    page_size_from_header,
+)
+from dqlite_py.vfs.wal import LOST_PAGE
 from tests.kit.replicated import PAGE_SIZES
 
 
@@ -69,9 +73,9 @@ def test_a_wrong_header_is_refused(at: int) -> None:
 
 @pytest.mark.parametrize("page_size", PAGE_SIZES)
 def test_the_initial_image_is_an_empty_database_in_wal_mode(tmp_path: Path, page_size: int) -> None:
-    image = genesis_image(page_size)
-    assert len(image) == page_size == page_size_of(image)
-    assert page_count_of(image) == 1
+    image = empty_database_image(page_size)
+    assert len(image) == page_size == page_size_from_header(image)
+    assert page_count_from_header(image) == 1
     path = tmp_path / "genesis.sqlite"
     path.write_bytes(image)
     session = sqlite3.connect(path)
@@ -89,22 +93,22 @@ def test_the_initial_image_never_changes() -> None:
         (True, "33e25de54641a08e047cbee056003fec9389889430ca005cb95a99f4577221fb"),
         (False, "f4a1eb004884a7b0dcff75e51e5b1d28e235bee24d0112d250fe6bfb0599287f"),
     ):
-        images = b"".join(genesis_image(size, keys_hold=keys_hold) for size in PAGE_SIZES)
+        images = b"".join(empty_database_image(size, foreign_keys=keys_hold) for size in PAGE_SIZES)
         assert hashlib.sha256(images).hexdigest() == digest
 
 
 @pytest.mark.parametrize("page_size", [0, 256, 1000, 131072])
 def test_other_page_sizes_are_refused(page_size: int) -> None:
     with pytest.raises(StartRefused):
-        genesis_image(page_size)
+        empty_database_image(page_size)
 
 
 def test_only_wal_databases_have_a_page_size() -> None:
-    image = bytearray(genesis_image(4096))
-    assert page_size_of(bytes(image[:99])) is None
+    image = bytearray(empty_database_image(4096))
+    assert page_size_from_header(bytes(image[:99])) is None
     image[18] = 1
-    assert page_size_of(bytes(image)) is None
-    assert page_size_of(bytes(4096)) is None
+    assert page_size_from_header(bytes(image)) is None
+    assert page_size_from_header(bytes(4096)) is None
 
 
 def changed(batch: FrameBatch) -> FrameBatch:
@@ -135,11 +139,11 @@ def test_a_delta_on_the_wrong_page_gives_a_lost_page() -> None:
     data = encode_deltas(after, images.__getitem__)
     images[1] = images[8]
     images[15] = images[15][:200] + b"?" + images[15][201:]
-    images[22] = LOST
+    images[22] = LOST_PAGE
     assert [image for _, image in decode(data, images.__getitem__).pages] == [
-        LOST, after.pages[1][1], LOST, LOST,
+        LOST_PAGE, after.pages[1][1], LOST_PAGE, LOST_PAGE,
     ]  # fmt: skip
-    assert {image for _, image in decode(data).pages} == {LOST}
+    assert {image for _, image in decode(data).pages} == {LOST_PAGE}
 
 
 @pytest.mark.parametrize("cut", [1, 5, 11, 20, 40, -1])

@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.sqlite.database import Database
-from dqlite_py.vfs.frames import inject
+from dqlite_py.vfs.frames import inject_frames
 from dqlite_py.vfs.wal import FIRST_REGION_FRAMES, FRAME_HEADER_BYTES, WRITE_LOCK
 from tests.kit.replicated import assert_equal, create, execute, replicate, statement, travelled
 from tests.kit.slow_reader import SlowReader
@@ -76,7 +76,7 @@ def test_leftovers_of_an_aborted_spill_never_count(tmp_path: Path) -> None:
 
     def abandon(session: apsw.Connection) -> None:
         session.execute("INSERT INTO t(b) VALUES(randomblob(400000))").fetchall()
-        spilled.append(len(leader._wal.images) - position.max_frame)
+        spilled.append(len(leader._wal.page_images) - position.max_frame)
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
@@ -87,7 +87,7 @@ def test_leftovers_of_an_aborted_spill_never_count(tmp_path: Path) -> None:
     batch = execute(follower, INSERT).batch
     assert batch is not None
     follower.set_committed(follower.position())
-    leader.inject(travelled(batch))
+    leader.inject_commit(travelled(batch))
     assert_equal(leader, follower)
     leader.close()
     follower.close()
@@ -103,10 +103,10 @@ def test_a_checkpoint_below_speculation_outlives_its_rollback(tmp_path: Path) ->
     reader = SlowReader(leader, stubborn=True)
     execute(leader, statement("UPDATE t SET b = randomblob(9000)"))
     assert leader.checkpoint().complete
-    assert leader._wal.saved == leader._committed.max_frame
+    assert leader._wal.checkpointed_frames == leader._committed.max_frame
     reader.end()
     execute(leader, INSERT)
-    assert leader._wal.forgotten == leader._committed.max_frame
+    assert leader._wal.dropped_frames == leader._committed.max_frame
     leader.rollback_to_committed()
     replicate(leader, [follower], statement("CREATE TABLE u(a)"))
     assert_equal(leader, follower)
@@ -138,9 +138,9 @@ def test_the_write_lock_is_released_after_a_refusal(tmp_path: Path) -> None:
     leader, follower = create(tmp_path, "leader"), create(tmp_path, "follower")
     batch = replicate(leader, [follower], MAKE).batch
     assert batch is not None
-    follower._wal.images.pop()
+    follower._wal.page_images.pop()
     with pytest.raises(Exception, match="WAL of"):
-        inject(follower._wal, follower._index, batch)
+        inject_frames(follower._wal, follower._index, batch)
     assert follower._index.try_lock(WRITE_LOCK)
     follower._index.unlock(WRITE_LOCK)
     leader.close()

@@ -18,7 +18,7 @@ from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.system.disk import OsDisk, OsFile
 from dqlite_py.vfs import wal
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
-from dqlite_py.vfs.overflow import Overflow
+from dqlite_py.vfs.overflow import WalOverflow
 from tests.kit.disk import SimulatedDisk
 from tests.kit.replicated import (
     Workload,
@@ -40,7 +40,7 @@ LARGE_BYTES = 10 * 4096
 
 
 def database(folder: Path, name: str, *, small_cache: bool = False) -> Database:
-    overflow = Overflow(OsDisk(), f"{folder}/{name}-overflow")
+    overflow = WalOverflow(OsDisk(), f"{folder}/{name}-overflow")
     cache = {"writer_cache_kib": 40} if small_cache else {}
     return create(folder, name, overflow=overflow, large_bytes=LARGE_BYTES, **cache)
 
@@ -49,13 +49,13 @@ def parts_of(found: FrameBatch | LargeCommit | None, pages: int) -> list[FrameBa
     if isinstance(found, FrameBatch):
         return [found]
     assert found is not None
-    return [found.batch(at, at + pages) for at in range(0, len(found.frames), pages)]
+    return [found.read_batch(at, at + pages) for at in range(0, len(found.frames), pages)]
 
 
 def follow(follower: Database, parts: list[FrameBatch]) -> None:
     for part in parts[:-1]:
-        follower.inject_ahead(travelled(part))
-    follower.inject(travelled(parts[-1]))
+        follower.stage_frames(travelled(part))
+    follower.inject_commit(travelled(parts[-1]))
 
 
 @pytest.mark.parametrize("small_cache", [False, True])
@@ -70,17 +70,17 @@ def test_a_large_commit_becomes_visible_with_its_last_batch(
         before, parts = image(follower), parts_of(outcome.batch, 7)
         assert (len(parts) > 1) == (job is FILL)
         for part in parts[:-1]:
-            follower.inject_ahead(travelled(part))
+            follower.stage_frames(travelled(part))
             assert image(follower) == before
-        follower.inject(travelled(parts[-1]))
+        follower.inject_commit(travelled(parts[-1]))
         assert_equal(leader, follower)
     for each in (leader, follower):
-        assert each.overflows
+        assert each.has_overflow_frames
         assert each.wal_bytes < 3 * LARGE_BYTES
         assert not (tmp_path / f"{Path(each.path).stem}-overflow").exists()  # it is unlinked
         assert each.checkpoint().complete
         assert each.restart_wal()
-        assert not each.overflows
+        assert not each.has_overflow_frames
     assert_equal(leader, follower)
     leader.close()
     follower.close()
@@ -101,9 +101,9 @@ def test_any_history_gives_equal_bytes(tmp_path: Path, seed: int) -> None:
         parts = parts_of(outcome.batch, random.randint(1, 9))
         if random.random() < 0.2:  # its last batch never arrives
             for part in parts[:-1]:
-                follower.inject_ahead(travelled(part))
+                follower.stage_frames(travelled(part))
             leader.rollback_to_committed()
-            follower.forget_ahead()
+            follower.discard_staged_frames()
             continue
         leader.set_committed(outcome.position)
         follow(follower, parts)
@@ -120,21 +120,21 @@ def test_under_constant_load_overflow_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each commit arrives before the previous one is checkpointed, so the overflow stays in use."""
-    monkeypatch.setattr("dqlite_py.vfs.overflow.PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr("dqlite_py.vfs.overflow.CHUNK_FILE_BYTES", 1 << 20)
     disk = CountedDisk()
     leader = create(
         tmp_path,
         "leader",
-        overflow=Overflow(disk, str(tmp_path / "overflow")),
+        overflow=WalOverflow(disk, str(tmp_path / "overflow")),
         large_bytes=LARGE_BYTES,
     )
     leader.set_committed(execute(leader, MAKE).position)
     for _ in range(8):  # 1.2 MB each
-        hold = leader.hold()
+        hold = leader.pin_committed()
         outcome = execute(leader, FILL)
         assert leader.checkpoint(hold.position).complete
         assert not leader.restart_wal()
-        assert leader.overflows
+        assert leader.has_overflow_frames
         leader.set_committed(outcome.position)
     assert disk.used_bytes() < 4 << 20
     assert leader.read(database_problems) == []
@@ -149,7 +149,7 @@ def test_a_later_write_discards_an_unfinished_large_commit(tmp_path: Path) -> No
         assert each.checkpoint().complete  # so the first batch restarts the WAL
     before = image(follower)
     for part in parts_of(execute(leader, FILL).batch, 7)[:-1]:
-        follower.inject_ahead(travelled(part))
+        follower.stage_frames(travelled(part))
     assert not follower.restart_wal()  # that would remove the staged frames
     leader.rollback_to_committed()
     assert image(leader) == image(follower) == before
@@ -199,7 +199,7 @@ class FailingDisk(OsDisk):
 
 
 def test_a_full_disk_refuses_a_local_transaction_but_not_a_committed_one(tmp_path: Path) -> None:
-    overflow = Overflow(FailingDisk(), f"{tmp_path}/overflow")
+    overflow = WalOverflow(FailingDisk(), f"{tmp_path}/overflow")
     full = create(tmp_path, "full", overflow=overflow, large_bytes=LARGE_BYTES)
     leader = database(tmp_path, "leader")
     for each in (full, leader):
@@ -221,7 +221,7 @@ def test_a_full_disk_refuses_a_local_transaction_but_not_a_committed_one(tmp_pat
 
 
 def test_a_disk_error_is_not_treated_as_a_full_disk(tmp_path: Path) -> None:
-    overflow = Overflow(FailingDisk(errno.EIO), f"{tmp_path}/overflow")
+    overflow = WalOverflow(FailingDisk(errno.EIO), f"{tmp_path}/overflow")
     leader = create(tmp_path, "leader", overflow=overflow, large_bytes=LARGE_BYTES)
     leader.set_committed(execute(leader, MAKE).position)
     with pytest.raises(DiskFailed, match="Input/output error"):
@@ -231,7 +231,7 @@ def test_a_disk_error_is_not_treated_as_a_full_disk(tmp_path: Path) -> None:
 
 def test_a_failed_overflow_read_is_a_disk_error() -> None:
     disk = SimulatedDisk(Random(0))
-    overflow = Overflow(disk, "/overflow")
+    overflow = WalOverflow(disk, "/overflow")
     overflow.write(bytes(4096), 0, 4096)
     with pytest.raises(DiskFailed, match="0 of 4096 bytes at 4096"):
         overflow.read(4096, 4096)
@@ -241,7 +241,7 @@ def test_a_failed_overflow_read_is_a_disk_error() -> None:
 
 
 def test_a_checkpoint_syncs_in_small_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoint, "UNSYNCED_BYTES_MAX", 50 * 4096)
+    monkeypatch.setattr(checkpoint, "MAX_UNSYNCED_BYTES", 50 * 4096)
     synced = []
 
     class MainFile(apsw.VFSFile):
@@ -266,7 +266,7 @@ def test_the_overflow_is_synced_while_it_grows(
     """Otherwise the Raft log's fsync would wait for all of it."""
     synced: list[OsFile] = []
     monkeypatch.setattr(OsFile, "fdatasync", lambda file: synced.append(file))
-    overflow = Overflow(OsDisk(), str(tmp_path / "overflow"))
+    overflow = WalOverflow(OsDisk(), str(tmp_path / "overflow"))
     for number in range(5 * 16):
         overflow.write(bytes(64 << 10), number * (64 << 10), 4096)
     assert len(synced) == 2

@@ -11,20 +11,20 @@ import apsw
 import pytest
 
 from dqlite_py.errors import InvariantBroken
-from dqlite_py.sqlite.database import Database, open_bare
+from dqlite_py.sqlite.database import Database, open_unconfigured
 from dqlite_py.vfs import frames, wal
-from dqlite_py.vfs.frames import FrameBatch, rollback
-from dqlite_py.vfs.sums import PageSums
+from dqlite_py.vfs.frames import FrameBatch, roll_back_frames
+from dqlite_py.vfs.sums import PageChecksums
 from dqlite_py.vfs.wal import (
     BASE_VFS,
     FIRST_READ_LOCK,
     FRAME_HEADER_BYTES,
-    FREED_BYTES_MAX,
+    TRUNCATE_STEP_BYTES,
     WAL_HEADER_BYTES,
     WRITE_LOCK,
-    NodeVFS,
-    TemporaryFile,
+    BoundedTemporaryFile,
     VirtualWal,
+    VirtualWalVFS,
     WalIndex,
     open_real_file,
 )
@@ -51,21 +51,21 @@ def test_batch_that_unpacks_to_less_than_it_claims_is_refused() -> None:
 def test_rollback_cannot_move_forward(database: Database) -> None:
     wal, index = database._wal, database._index
     with pytest.raises(InvariantBroken, match="rollback from 0 up to 1"):
-        rollback(wal, index, 1, 1)
+        roll_back_frames(wal, index, 1, 1)
 
 
 def test_rollback_under_a_reader_stops_the_member(database: Database) -> None:
     execute(database, statement("CREATE TABLE t(a)"))
     index = database._index
-    connection = open_bare(database._vfs, database.path)
+    connection = open_unconfigured(database._vfs, database.path)
     reader = WalIndex(connection, PAGE_SIZE)
     assert reader.try_lock(FIRST_READ_LOCK)
     with pytest.raises(InvariantBroken, match="under an open reader"):
-        rollback(database._wal, index, 0, 1)
+        roll_back_frames(database._wal, index, 0, 1)
     reader.unlock(FIRST_READ_LOCK)
     assert index.try_lock(WRITE_LOCK)  # the failed attempt has left nothing locked
     index.unlock(WRITE_LOCK)
-    rollback(database._wal, index, 0, 1)
+    roll_back_frames(database._wal, index, 0, 1)
     assert index.max_frame == 0
     reader.unmap()
     connection.close()
@@ -80,15 +80,15 @@ def test_frames_beyond_the_end_read_as_empty() -> None:
 def test_recovery_of_an_empty_wal_finds_nothing_and_is_not_counted() -> None:
     wal = VirtualWal(PAGE_SIZE)
     assert wal.xRead(WAL_HEADER_BYTES, 0) == b""
-    assert wal.recoveries == 0
+    assert wal.recovery_count == 0
 
 
 def test_writing_the_header_discards_only_the_existing_frames() -> None:
     wal = VirtualWal(PAGE_SIZE)
-    wal.add([1], [bytes(PAGE_SIZE)], 1)
+    wal.append_frames([1], [bytes(PAGE_SIZE)], 1)
     wal.frame_limit, generation = 7, wal.generation
     wal.xWrite(bytes(8) + PAGE_SIZE.to_bytes(4, "big") + bytes(20), 0)
-    assert (wal.frame_limit, wal.generation, wal.images) == (7, generation, [])
+    assert (wal.frame_limit, wal.generation, wal.page_images) == (7, generation, [])
 
 
 def test_wal_behaves_as_a_file_without_locks() -> None:
@@ -100,7 +100,7 @@ def test_wal_behaves_as_a_file_without_locks() -> None:
 
 
 def test_other_files_are_sqlites_own_and_a_wal_is_never_deleted(tmp_path: Path) -> None:
-    vfs = NodeVFS(VirtualWal(PAGE_SIZE), open_real_file, PageSums(PAGE_SIZE))
+    vfs = VirtualWalVFS(VirtualWal(PAGE_SIZE), open_real_file, PageChecksums(PAGE_SIZE))
     journal, wal = tmp_path / "a-journal", tmp_path / "a-wal"
     for path in (journal, wal):
         path.write_bytes(b"x")
@@ -128,12 +128,12 @@ def test_writes_and_syncs_release_the_gil(tmp_path: Path) -> None:
 
 def test_a_large_temporary_file_is_truncated_in_steps() -> None:
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_EXCLUSIVE
-    file = TemporaryFile(
+    file = BoundedTemporaryFile(
         BASE_VFS, None, [flags | apsw.SQLITE_OPEN_TEMP_DB | apsw.SQLITE_OPEN_DELETEONCLOSE, 0]
     )
     left: list[int] = []
     truncate = file.xTruncate
     file.xTruncate = lambda size: (left.append(size), truncate(size))[1]  # type: ignore[method-assign]
-    file.xWrite(b"x", 3 * FREED_BYTES_MAX)
+    file.xWrite(b"x", 3 * TRUNCATE_STEP_BYTES)
     file.xClose()
-    assert left == [2 * FREED_BYTES_MAX + 1, FREED_BYTES_MAX + 1, 1]
+    assert left == [2 * TRUNCATE_STEP_BYTES + 1, TRUNCATE_STEP_BYTES + 1, 1]

@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.integrity import database_problems
-from dqlite_py.vfs.frames import FrameBatch, capture, inject, rollback
+from dqlite_py.vfs.frames import FrameBatch, capture_commit, inject_frames, roll_back_frames
 from dqlite_py.vfs.wal import (
     FIRST_READ_LOCK,
     FRAME_HEADER_BYTES,
@@ -60,7 +60,7 @@ def test_frames_may_be_overwritten() -> None:
     wal = filled((3, 0), (4, 9))
     wal.xWrite(frame_header(5, 0), WAL_HEADER_BYTES)
     wal.xWrite(b"q" * 512, WAL_HEADER_BYTES + FRAME_HEADER_BYTES)
-    assert wal.numbers == [5, 4]
+    assert wal.page_numbers == [5, 4]
     assert wal.xRead(512, WAL_HEADER_BYTES + FRAME_HEADER_BYTES) == b"q" * 512
     assert wal.xFileSize() == WAL_HEADER_BYTES + 2 * STRIDE
 
@@ -88,7 +88,7 @@ def test_reads_that_sqlite_never_makes_are_refused() -> None:
 def test_truncation_drops_whole_frames() -> None:
     wal = filled((3, 0), (4, 9))
     wal.xTruncate(WAL_HEADER_BYTES + STRIDE)
-    assert wal.numbers == [3]
+    assert wal.page_numbers == [3]
     wal.xTruncate(0)
     assert wal.xFileSize() == 0
     with pytest.raises(InvariantBroken):
@@ -100,29 +100,29 @@ def test_a_page_may_come_before_its_frames_header() -> None:
     wal.frame_limit = 2
     wal.xWrite(b"q" * 512, WAL_HEADER_BYTES + STRIDE + FRAME_HEADER_BYTES)
     wal.xWrite(frame_header(4, 9), WAL_HEADER_BYTES + STRIDE)
-    assert capture(wal, 0, 2).pages == ((3, PAGE), (4, b"q" * 512))
+    assert capture_commit(wal, 0, 2).pages == ((3, PAGE), (4, b"q" * 512))
     with pytest.raises(apsw.FullError):
         wal.xWrite(PAGE, WAL_HEADER_BYTES + 2 * STRIDE + FRAME_HEADER_BYTES)
-    assert wal.limit_hit
+    assert wal.is_over_limit
 
 
 def test_the_frame_limit_refuses_new_frames_only() -> None:
     wal = filled((3, 0), (4, 9))
     wal.frame_limit = 2
     wal.xWrite(frame_header(5, 0), WAL_HEADER_BYTES)
-    assert not wal.limit_hit
+    assert not wal.is_over_limit
     with pytest.raises(apsw.FullError):
         wal.xWrite(frame_header(5, 0), WAL_HEADER_BYTES + 2 * STRIDE)
-    assert wal.limit_hit
+    assert wal.is_over_limit
 
 
 # --- capture ----------------------------------------------------------------------------------
 def test_a_capture_is_exactly_one_commit() -> None:
-    assert capture(filled((1, 0), (2, 0), (1, 7)), 0, 3).page_count == 7
-    assert capture(filled((1, 4), (2, 0), (3, 7)), 1, 3).pages == ((2, PAGE), (3, PAGE))
+    assert capture_commit(filled((1, 0), (2, 0), (1, 7)), 0, 3).page_count == 7
+    assert capture_commit(filled((1, 4), (2, 0), (3, 7)), 1, 3).pages == ((2, PAGE), (3, PAGE))
     for frames, end in (([(1, 0), (2, 0)], 2), ([(1, 4), (2, 7)], 2), ([(1, 4)], 2)):
         with pytest.raises(InvariantBroken):
-            capture(filled(*frames), 0, end)
+            capture_commit(filled(*frames), 0, end)
 
 
 # --- recovery: never expected, but it must be correct ---------------------------------------------
@@ -137,7 +137,7 @@ def test_sqlite_can_rebuild_the_index_from_the_frames(tmp_path: Path, page_size:
         words = database._index._words
         words[0:24] = memoryview(bytes(96)).cast("I")
         assert image(database) == before
-        assert database._wal.recoveries == 1
+        assert database._wal.recovery_count == 1
         assert database._index.max_frame == database.position().max_frame
         assert database.read(database_problems) == []
         database.close()
@@ -196,7 +196,10 @@ def test_a_local_write_transaction_excludes_injection_and_rollback(database: Dat
 
     def inside(session: apsw.Connection) -> None:
         session.execute("INSERT INTO t(b) VALUES(1)").fetchall()
-        for attempt in (lambda: inject(wal, index, batch), lambda: rollback(wal, index, 0, 1)):
+        for attempt in (
+            lambda: inject_frames(wal, index, batch),
+            lambda: roll_back_frames(wal, index, 0, 1),
+        ):
             try:
                 attempt()
             except InvariantBroken as error:
@@ -239,5 +242,5 @@ def test_a_second_initialisation_is_refused(database: Database) -> None:
 def test_a_batch_that_does_not_fit_is_refused(database: Database, batch: FrameBatch) -> None:
     position = database.position()
     with pytest.raises(InvariantBroken):
-        database.inject(batch)
+        database.inject_commit(batch)
     assert database.position() == position

@@ -9,7 +9,7 @@ import pytest
 from dqlite_py.errors import ServerStopped
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchLimits
-from dqlite_py.watch.stream import TOO_MANY_TEXT, WATCHER_BYTES
+from dqlite_py.watch.stream import TOO_MANY_WATCHERS_CANCEL_REASON, WATCHER_OVERHEAD_BYTES
 from tests.kit.watch_world import EVERYTHING, World, watching
 from tests.kit.watching import WatchClient
 
@@ -32,7 +32,7 @@ def test_a_watcher_catches_up_while_writes_never_cease() -> None:
         client.create(b"k", start_revision=2)
         for _ in range(1000):
             await asyncio.sleep(0)
-        assert (world.hub.synced_count, world.hub.behind_count) == (1, 0)
+        assert (world.hub.synced_count, world.hub.unsynced_count) == (1, 0)
         writing.cancel()
         await world.quiet()
         revisions = [revision for revision, _, _ in client.events()]
@@ -53,7 +53,7 @@ def test_nothing_comes_after_a_cancellation_whose_history_was_being_read() -> No
         client.cancel(0)
         await world.quiet()
         assert [(r.created, r.canceled) for r in client.responses] == [(True, False), (False, True)]
-        assert world.hub.synced_count == world.hub.behind_count == 0
+        assert world.hub.synced_count == world.hub.unsynced_count == 0
 
     watching(scenario)
 
@@ -133,7 +133,7 @@ def test_the_same_compaction_cancels_who_is_behind() -> None:
 
 
 def test_clients_that_read_nothing_hold_no_more_history_than_their_share() -> None:
-    limits = WatchLimits(queued_bytes=100_000, stream_min_bytes=1000)
+    limits = WatchLimits(max_queued_bytes=100_000, stream_min_bytes=1000)
 
     async def scenario(world: World) -> None:
         for _ in range(500):
@@ -145,7 +145,7 @@ def test_clients_that_read_nothing_hold_no_more_history_than_their_share() -> No
             await client.received(1)
             client.open.clear()
         await world.quiet()
-        assert world.hub.queued_bytes < 2 * limits.queued_bytes
+        assert world.hub.queued_bytes < 2 * limits.max_queued_bytes
         for client in clients:
             client.open.set()
         await asyncio.sleep(600)
@@ -164,10 +164,10 @@ def test_a_watcher_too_many_is_refused_until_there_is_room() -> None:
         client.create(b"key")
         await client.received(6)
         reasons = [r.cancel_reason for r in client.responses if r.created]
-        assert reasons == ["", "", "", TOO_MANY_TEXT, ""]
-        assert world.hub.watchers_bytes == 3 * (WATCHER_BYTES + 3)
+        assert reasons == ["", "", "", TOO_MANY_WATCHERS_CANCEL_REASON, ""]
+        assert world.hub.watchers_bytes == 3 * (WATCHER_OVERHEAD_BYTES + 3)
 
-    watching(scenario, WatchLimits(watchers_bytes=2 * WATCHER_BYTES + 1000))
+    watching(scenario, WatchLimits(max_watchers_bytes=2 * WATCHER_OVERHEAD_BYTES + 1000))
 
 
 def test_what_the_caller_refuses_is_created_and_cancelled_with_its_reason() -> None:

@@ -9,7 +9,11 @@ import pytest
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchLimits
-from dqlite_py.watch.stream import COMPACTED_TEXT, DUPLICATE_TEXT, EMPTY_TEXT
+from dqlite_py.watch.stream import (
+    COMPACTED_CANCEL_REASON,
+    DUPLICATE_ID_CANCEL_REASON,
+    EMPTY_RANGE_CANCEL_REASON,
+)
 from tests.kit.watch_world import EVERYTHING, World, watching
 
 
@@ -92,10 +96,10 @@ def test_a_compacted_start_is_created_and_then_cancelled() -> None:
 @pytest.mark.parametrize(
     ("request_fields", "reason"),
     [
-        ({"key": b"b", "range_end": b"a"}, EMPTY_TEXT),
-        ({"key": b"b", "range_end": b"b"}, EMPTY_TEXT),
-        ({"key": b"b", "start_revision": -1}, COMPACTED_TEXT),
-        ({"key": b"b", "watch_id": 7}, DUPLICATE_TEXT),
+        ({"key": b"b", "range_end": b"a"}, EMPTY_RANGE_CANCEL_REASON),
+        ({"key": b"b", "range_end": b"b"}, EMPTY_RANGE_CANCEL_REASON),
+        ({"key": b"b", "start_revision": -1}, COMPACTED_CANCEL_REASON),
+        ({"key": b"b", "watch_id": 7}, DUPLICATE_ID_CANCEL_REASON),
     ],
 )
 def test_a_watch_that_can_not_be_is_created_and_cancelled_at_once(

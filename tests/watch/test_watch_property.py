@@ -74,13 +74,13 @@ class Story:
             WatchLimits(
                 progress_interval_s=1.0,
                 fragment_bytes=150,
-                queued_bytes=1000,
+                max_queued_bytes=1000,
                 stream_min_bytes=100,
                 stream_max_bytes=600,
             ),
             self.rng,
         )
-        self.store.told.append(self.hub.advanced)
+        self.store.told.append(self.hub.on_revision)
         self.ended: list[tuple[WatchClient, StreamModel]] = []
 
     async def main(self) -> None:
@@ -93,7 +93,7 @@ class Story:
             for one, _, _ in self.open:
                 one.open.set()
             await asyncio.sleep(LONG_S)
-            assert (self.hub.behind_count, self.hub.queued_bytes) == (0, 0)
+            assert (self.hub.unsynced_count, self.hub.queued_bytes) == (0, 0)
             for _, _, task in self.open:
                 task.cancel()
             running.cancel()

@@ -33,7 +33,7 @@ class Run:
             stream_min_bytes=200, stream_max_bytes=rng.choice((300, 2000)), fragment_bytes=150
         )
         hub = WatchHub(replica, self.store, self.store, limits, rng)
-        self.store.told.append(hub.advanced)
+        self.store.told.append(hub.on_revision)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(hub.run())]
             for _ in range(8):
@@ -47,7 +47,7 @@ class Run:
                 if rng.random() < 0.6:
                     await asyncio.sleep(rng.random() * 0.02)
             await asyncio.sleep(600)
-            assert hub.behind_count == 0
+            assert hub.unsynced_count == 0
             assert hub.queued_bytes == 0
             for task in tasks:
                 task.cancel()

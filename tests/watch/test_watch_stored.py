@@ -7,11 +7,16 @@ import random
 
 import pytest
 
-from dqlite_py.kv.commands import Command, Kind
-from dqlite_py.kv.machine import EtcdMachine
+from dqlite_py.kv.commands import KvCommand, KvCommandKind
+from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import History, Interest, read_chunk, read_told
+from dqlite_py.watch.history import (
+    HistoryReader,
+    WatchFilter,
+    read_bulk_event_chunk,
+    read_event_chunk,
+)
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import SingleEtcd, op_delete, op_put
@@ -19,20 +24,20 @@ from tests.kit.single_replica import SingleReplica
 from tests.kit.watching import WatchClient
 
 
-def put(key: bytes, value: bytes) -> Command:
-    return Command(Kind.PUT, rpc.PutRequest(key=key, value=value))
+def put(key: bytes, value: bytes) -> KvCommand:
+    return KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=key, value=value))
 
 
-def delete(key: bytes, end: bytes = b"") -> Command:
-    return Command(Kind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key, range_end=end))
+def delete(key: bytes, end: bytes = b"") -> KvCommand:
+    return KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key, range_end=end))
 
 
 def test_history_and_live_events_come_from_the_tables_with_their_previous_pairs() -> None:
     async def main() -> None:
-        machine = EtcdMachine()
+        machine = EtcdStateMachine()
         replica = SingleReplica(machine)
-        hub = WatchHub(replica, machine, History(), WatchLimits(), random.Random(1))
-        machine.subscribe(hub.advanced)
+        hub = WatchHub(replica, machine, HistoryReader(), WatchLimits(), random.Random(1))
+        machine.subscribe_revision(hub.on_revision)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(hub.run())]
             await replica.write(put(b"a", b"1"))
@@ -68,7 +73,7 @@ def test_history_and_live_events_come_from_the_tables_with_their_previous_pairs(
 @pytest.mark.parametrize("seed", range(2))
 def test_who_was_behind_is_told_what_all_others_are(seed: int) -> None:
     """Whole revisions, in order, whichever way their events are encoded."""
-    rng, etcd, history = random.Random(seed), SingleEtcd(), History()
+    rng, etcd, history = random.Random(seed), SingleEtcd(), HistoryReader()
     etcd.grant(7)
     sizes = [0, 1, 100, 127, 300, 5_000, *([17_000] if seed % 2 else [])]
     for _ in range(50):
@@ -81,18 +86,21 @@ def test_who_was_behind_is_told_what_all_others_are(seed: int) -> None:
         ]
         etcd.txn(success=ops)
     last, session = etcd.machine.revision, etcd.replica.session
-    for interest in (Interest(b"a", b"d"), Interest(b"\0", b"\0"), Interest(b"b", b"\0")):
-        whole = read_chunk(session, history, interest, (2, last), 1 << 30, 2).changes
+    for interest in (WatchFilter(b"a", b"d"), WatchFilter(b"\0", b"\0"), WatchFilter(b"b", b"\0")):
+        whole = read_event_chunk(session, history, interest, (2, last), 1 << 30, 2).events
         for most_bytes in (1, 2_000, 1 << 20):
             first, events, found = 2, 0, []
             while first <= last:
-                told = read_told(session, history, interest, (first, last), most_bytes)
+                told = read_bulk_event_chunk(session, history, interest, (first, last), most_bytes)
                 assert first < told.next_revision <= last + 1
-                message = rpc.WatchResponse.FromString(told.fields)
-                assert len(message.events) == told.events
+                message = rpc.WatchResponse.FromString(told.data)
+                assert len(message.events) == told.event_count
                 revisions = {event.kv.mod_revision for event in message.events}
                 assert all(first <= one < told.next_revision for one in revisions)
-                first, events = told.next_revision, events + told.events
-                found.append(told.fields)
-            assert (events, b"".join(found)) == (len(whole), b"".join(one.plain for one in whole))
+                first, events = told.next_revision, events + told.event_count
+                found.append(told.data)
+            assert (events, b"".join(found)) == (
+                len(whole),
+                b"".join(one.without_prev_kv for one in whole),
+            )
             assert len(found) == 1 or most_bytes < 1 << 20

@@ -15,7 +15,7 @@ from dqlite_py.errors import (
     ServerStopped,
     TooManyRequests,
 )
-from dqlite_py.loop.askers import ASKER
+from dqlite_py.loop.askers import CURRENT_CLIENT
 from dqlite_py.watch.hub import WatchLimits
 from tests.kit.watch_world import EVERYTHING, World, watching
 from tests.kit.watching import WatchClient
@@ -32,12 +32,12 @@ def test_a_client_that_reads_nothing_holds_up_nobody_and_little_memory() -> None
             world.store.commit((b"k", bytes(10_000) + b"%d" % number))
             await asyncio.sleep(0.01)
         assert len(quick.events()) == 500
-        assert (world.hub.synced_count, world.hub.behind_count) == (1, 1)
+        assert (world.hub.synced_count, world.hub.unsynced_count) == (1, 1)
         assert world.hub.queued_bytes < 100_000
         stuck.open.set()
         await world.quiet()
         assert stuck.events() == quick.events()
-        assert (world.hub.synced_count, world.hub.behind_count) == (2, 0)
+        assert (world.hub.synced_count, world.hub.unsynced_count) == (2, 0)
 
     watching(scenario, WatchLimits(stream_max_bytes=64 * 1024))
 
@@ -168,7 +168,7 @@ def test_catching_up_takes_no_turns_of_the_servers_own_reads(
         askers, read = [], world.replica.read
 
         async def noted(query: Any) -> Any:
-            askers.append(ASKER.get())
+            askers.append(CURRENT_CLIENT.get())
             return await read(query)
 
         monkeypatch.setattr(world.replica, "read", noted)

@@ -8,8 +8,8 @@ import pytest
 
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import field
-from dqlite_py.watch.stream import fragments
+from dqlite_py.watch.history import encode_message_field
+from dqlite_py.watch.stream import fragment_response
 
 HEADER = rpc.ResponseHeader(cluster_id=1 << 63, member_id=77, revision=5, raft_term=2)
 
@@ -44,7 +44,7 @@ def test_fragments_are_etcds_to_the_byte(seed: int) -> None:
     ]
     prefix = rpc.WatchResponse(header=HEADER, watch_id=9).SerializeToString()
     fields = [rpc.WatchResponse(events=[event]).SerializeToString() for event in events]
-    parts = [rpc.WatchResponse.FromString(p) for p in fragments(prefix, fields, most_bytes)]
+    parts = [rpc.WatchResponse.FromString(p) for p in fragment_response(prefix, fields, most_bytes)]
     assert parts == split(events, most_bytes)
 
 
@@ -53,7 +53,7 @@ def test_a_response_of_just_the_limit_is_split(spare: int) -> None:
     prefix = rpc.WatchResponse(header=HEADER).SerializeToString()
     events = [rpc.WatchResponse(events=[kv_pb2.Event()]).SerializeToString()] * 2
     size = len(prefix) + sum(map(len, events))
-    assert len(fragments(prefix, events, size + spare)) == 2 - spare
+    assert len(fragment_response(prefix, events, size + spare)) == 2 - spare
 
 
 @pytest.mark.parametrize("size", [0, 1, 100, 127, 128, 300, 16_383, 16_384, 3_000_000])
@@ -61,6 +61,6 @@ def test_messages_are_nested_as_protobuf_does(size: int) -> None:
     data = HEADER.SerializeToString()
     event = kv_pb2.Event(kv=kv_pb2.KeyValue(value=bytes(size)))
     whole = rpc.WatchResponse(header=HEADER, events=[event])
-    assert field(b"\x0a", data) + field(b"\x5a", event.SerializeToString()) == (
-        whole.SerializeToString()
-    )
+    assert encode_message_field(b"\x0a", data) + encode_message_field(
+        b"\x5a", event.SerializeToString()
+    ) == (whole.SerializeToString())

@@ -20,7 +20,7 @@ ALLOWED_METHODS: Final = {
     "/leader": "GET",
 }
 # rqlite's other endpoints, and what to use instead.
-NOT_IMPLEMENTED: Final = {
+UNIMPLEMENTED_PATH_HINTS: Final = {
     "/db/sql": "statements are never rewritten here",
     "/snapshot": "the Raft log is compacted automatically; for a backup use /db/backup",
     "/reap": "old snapshots are removed automatically",
@@ -32,4 +32,4 @@ NOT_IMPLEMENTED: Final = {
 
 def is_sql_path(path: str) -> bool:
     """Return whether this package handles requests for ``path``."""
-    return path.startswith("/db/") or path in ALLOWED_METHODS or path in NOT_IMPLEMENTED
+    return path.startswith("/db/") or path in ALLOWED_METHODS or path in UNIMPLEMENTED_PATH_HINTS

@@ -16,25 +16,27 @@ from sqlalchemy.util import await_only
 
 import dqlite_py.client
 from dqlite_py.client import AsyncConnection, Connection, Cursor
-from dqlite_py.client.session import Values
+from dqlite_py.client.session import ParameterValues
 from dqlite_py.client.sqlalchemy.dialect import DqliteDialect
-from dqlite_py.client.wire import finish
+from dqlite_py.client.wire import run_blocking
 
 
 class BufferedCursor(Cursor):
     """A cursor that buffers all rows in ``execute``, for fetching outside the greenlet."""
 
-    def execute(self, sql: str, parameters: Values = (), *, consistency: str | None = None) -> Self:
+    def execute(
+        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
+    ) -> Self:
         """Run a statement and wait until all its rows have arrived."""
         super().execute(sql, parameters, consistency=consistency)
-        self.connection.run(self._open().arrive())
-        self.run = finish
+        self.connection.run(self._require_rows().prefetch())
+        self.run = run_blocking
         return self
 
-    def executemany(self, sql: str, parameters: Iterable[Values]) -> Self:
+    def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
         """Run a write statement once for each item of ``parameters``."""
         super().executemany(sql, parameters)
-        self.run = finish
+        self.run = run_blocking
         return self
 
     async def _async_soft_close(self) -> None:

@@ -11,16 +11,16 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 import dqlite_py.client
 from dqlite_py.client import Connection
-from dqlite_py.client.exceptions import Error, is_denied
+from dqlite_py.client.exceptions import Error, is_permission_denied
 from dqlite_py.client.settings import ISOLATION_LEVELS
-from dqlite_py.sqltext import verb
+from dqlite_py.sqltext import statement_verb
 
 CONSISTENCY_OPTION = "dqlite_consistency"
 AUTOCOMMIT = "AUTOCOMMIT"
 # In SQLite this level matters only with a shared cache. Here it is treated as DEFERRED.
 READ_UNCOMMITTED = "READ UNCOMMITTED"
-LIKE_HEEDS_CASE = "case_sensitive_like"  # the name of a pragma
-SERVERS_OWN = "_dqlite_"
+CASE_SENSITIVE_LIKE = "case_sensitive_like"  # the name of a pragma
+INTERNAL_TABLE_PREFIX = "_dqlite_"
 
 
 class DqliteDialect(SQLiteDialect):
@@ -70,7 +70,7 @@ class DqliteDialect(SQLiteDialect):
         """Return a hook that keeps ``begin_nested()`` inside the enclosing transaction."""
 
         def configure(dbapi_connection: Any) -> None:
-            dbapi_connection.session.release_commits = False
+            dbapi_connection.session.commits_on_release = False
 
         return configure
 
@@ -90,7 +90,7 @@ class DqliteDialect(SQLiteDialect):
         try:
             version = connection.exec_driver_sql("SELECT sqlite_version()").scalar()
         except exc.OperationalError as error:
-            if not (isinstance(error.orig, Error) and is_denied(error.orig)):
+            if not (isinstance(error.orig, Error) and is_permission_denied(error.orig)):
                 raise
             return dqlite_py.client.sqlite_version_info  # a write-only user cannot run the query
         return tuple(map(int, version.split(".")))
@@ -106,7 +106,7 @@ class DqliteDialect(SQLiteDialect):
         names = super().get_table_names(  # type: ignore[no-untyped-call]
             connection, schema, sqlite_include_internal, **options
         )
-        return [name for name in names if not name.startswith(SERVERS_OWN)]
+        return [name for name in names if not name.startswith(INTERNAL_TABLE_PREFIX)]
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
         """Return the isolation levels that ``set_isolation_level`` accepts."""
@@ -156,7 +156,7 @@ class SqliteNamedDialect(DqliteDialect):
     def create_connect_args(self, url: URL) -> Any:
         """Return the arguments for ``connect``, with a factory that ignores Python functions."""
         arguments, _ = super().create_connect_args(url)
-        return arguments, {"factory": PromisedFunctions}
+        return arguments, {"factory": FunctionIgnoringConnection}
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
         """Run a statement, but turn an assignment to ``PRAGMA case_sensitive_like`` into a read.
@@ -164,12 +164,12 @@ class SqliteNamedDialect(DqliteDialect):
         After that assignment SQLite refuses LIKE in indexes and generated columns, and on a server
         this would affect all clients.
         """
-        if LIKE_HEEDS_CASE in statement and verb(statement) == "PRAGMA":
-            statement = f"PRAGMA {LIKE_HEEDS_CASE}"
+        if CASE_SENSITIVE_LIKE in statement and statement_verb(statement) == "PRAGMA":
+            statement = f"PRAGMA {CASE_SENSITIVE_LIKE}"
         super().do_execute(cursor, statement, parameters, context)
 
 
-class PromisedFunctions(Connection):
+class FunctionIgnoringConnection(Connection):
     """A connection that accepts and ignores the registration of Python functions and collations."""
 
     def create_function(

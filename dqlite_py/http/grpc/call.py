@@ -18,21 +18,28 @@ from typing import Any, Protocol
 
 from dqlite_py.http.grpc import timeout
 from dqlite_py.http.grpc.messages import (
-    PREFIX,
-    Assembler,
-    Flowing,
-    InPieces,
-    framed,
-    percent_encoded,
+    MESSAGE_PREFIX,
+    ChunkedMessage,
+    LazyMessage,
+    MessageAssembler,
+    frame_message,
+    percent_encode,
 )
-from dqlite_py.http.grpc.service import Call, Code, GrpcService, Kind, Method, Refused
-from dqlite_py.http.h2.connection import Connection
+from dqlite_py.http.grpc.service import (
+    CallContext,
+    Code,
+    GrpcError,
+    GrpcMethod,
+    GrpcService,
+    MethodKind,
+)
+from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.http.h2.request_head import RequestHead
-from dqlite_py.http.h2.sender import Stream
-from dqlite_py.http.owner import TaskOwner, Work
-from dqlite_py.loop.answers import Answer
-from dqlite_py.loop.askers import ASKER, Client
+from dqlite_py.http.h2.sender import H2Stream
+from dqlite_py.http.owner import TaskOrPromise, TaskOwner
+from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
 from dqlite_py.records import dataclass
 
 CONTENT_TYPE = b"application/grpc"
@@ -48,35 +55,35 @@ _RESERVED = frozenset(
     }
 )
 
-RESPONSE_HEAD = ((b":status", b"200"), (b"content-type", CONTENT_TYPE))
-GZIP_HEAD = (*RESPONSE_HEAD, (b"grpc-encoding", b"gzip"))
+RESPONSE_HEADERS = ((b":status", b"200"), (b"content-type", CONTENT_TYPE))
+GZIP_RESPONSE_HEADERS = (*RESPONSE_HEADERS, (b"grpc-encoding", b"gzip"))
 # Encoded once for all calls.
-RESPONSE_BLOCK = HeaderEncoder().encode(RESPONSE_HEAD)
-GZIP_BLOCK = HeaderEncoder().encode(GZIP_HEAD)
-OK_BLOCK = HeaderEncoder().encode(((b"grpc-status", b"0"),))
+RESPONSE_HEADER_BLOCK = HeaderEncoder().encode(RESPONSE_HEADERS)
+GZIP_HEADER_BLOCK = HeaderEncoder().encode(GZIP_RESPONSE_HEADERS)
+OK_TRAILER_BLOCK = HeaderEncoder().encode(((b"grpc-status", b"0"),))
 ACCEPTED_ENCODINGS = (b"grpc-accept-encoding", b"gzip")
 
-TOO_MUCH = "grpc: too many bytes of incomplete requests, try again later"
-LATE = "context deadline exceeded"
-NO_REQUEST = Refused(Code.INTERNAL, "grpc: the request ended without a message")
-SECOND_REQUEST = Refused(Code.INTERNAL, "grpc: more than one message in a unary request")
+BUDGET_EXHAUSTED_MESSAGE = "grpc: too many bytes of incomplete requests, try again later"
+DEADLINE_EXCEEDED_MESSAGE = "context deadline exceeded"
+MISSING_REQUEST_ERROR = GrpcError(Code.INTERNAL, "grpc: the request ended without a message")
+SECOND_REQUEST_ERROR = GrpcError(Code.INTERNAL, "grpc: more than one message in a unary request")
 
-LARGE_BYTES = 16_384  # larger messages are not copied behind their prefix
-MOST_QUEUED_MESSAGES = 16  # of a request stream; beyond that the client's window stays closed
-STREAMS_STARTED_AT_ONCE = 100  # per connection, across all methods
-MOST_SENT_BYTES = (1 << 31) - 1  # the largest message that other gRPC libraries accept
-MESSAGE_BYTES = 64  # memory per queued message, besides its content
+ZERO_COPY_MIN_BYTES = 16_384  # larger messages are not copied behind their prefix
+MAX_QUEUED_MESSAGES = 16  # of a request stream; beyond that the client's window stays closed
+MAX_EAGERLY_STARTED_STREAMS = 100  # per connection, across all methods
+MAX_RESPONSE_BYTES = (1 << 31) - 1  # the largest message that other gRPC libraries accept
+MESSAGE_OVERHEAD_BYTES = 64  # memory per queued message, besides its content
 
 
 @dataclass(frozen=True, slots=True)
-class CallHead:
+class ParsedCallHeaders:
     """A gRPC call's parsed headers: its method and context, or the error that rejects it."""
 
-    call: Call
-    method: Method | None = None  # None if the call is rejected
+    context: CallContext
+    method: GrpcMethod | None = None  # None if the call is rejected
     gzip: bool = False
-    refusal: Refused | None = None
-    unknown_encoding: bool = False
+    error: GrpcError | None = None
+    has_unknown_encoding: bool = False
 
 
 def is_grpc(head: RequestHead) -> bool:
@@ -89,56 +96,56 @@ def is_grpc(head: RequestHead) -> bool:
     return False
 
 
-def read(
+def parse_call_headers(
     head: RequestHead,
-    methods: Mapping[bytes, Method],
+    methods: Mapping[bytes, GrpcMethod],
     certificate_name: str | None = None,
     client: str = "",
-) -> CallHead:
+) -> ParsedCallHeaders:
     """Parse the request headers of a call (gRPC over HTTP2, "Requests").
 
     An invalid request does not raise: the result has its ``error`` set.
     """
     try:
-        return _read(head, methods, certificate_name, client)
-    except Refused as refusal:
-        return CallHead(Call(), refusal=refusal)
+        return _parse_call_headers(head, methods, certificate_name, client)
+    except GrpcError as rpc_error:
+        return ParsedCallHeaders(CallContext(), error=rpc_error)
 
 
-def _read(
+def _parse_call_headers(
     head: RequestHead,
-    methods: Mapping[bytes, Method],
+    methods: Mapping[bytes, GrpcMethod],
     certificate_name: str | None,
     client: str,
-) -> CallHead:
+) -> ParsedCallHeaders:
     metadata: dict[str, str | bytes] = {}
     remaining_s: float | None = None
     encoding = b"identity"
     for name, value in head.fields:
         if name in _RESERVED:
             if name == b"grpc-timeout":
-                remaining_s = timeout.seconds(value)
+                remaining_s = timeout.parse_timeout(value)
             elif name == b"grpc-encoding":
                 encoding = value
             continue
         metadata.setdefault(name.decode("ascii"), _metadata_value(name, value))
-    call = Call(metadata, remaining_s, certificate_name, client, takes_flowing=True)
+    call = CallContext(metadata, remaining_s, certificate_name, client, accepts_lazy_message=True)
     if head.method != b"POST":
         text = head.method.decode("latin-1")
-        raise Refused(
+        raise GrpcError(
             Code.INTERNAL, f'Received a HEADERS frame with :method "{text}" which should be POST'
         )
     method = methods.get(head.path)
     if method is None:
-        return CallHead(call, refusal=_unknown(head.path, methods))
+        return ParsedCallHeaders(call, error=_unknown_method_error(head.path, methods))
     if encoding not in {b"identity", b"gzip"}:
         text = encoding.decode("ascii", "replace")
-        refusal = Refused(
+        rpc_error = GrpcError(
             Code.UNIMPLEMENTED,
             f'grpc: Decompressor is not installed for grpc-encoding "{text}"',
         )
-        return CallHead(call, refusal=refusal, unknown_encoding=True)
-    return CallHead(call, method, gzip=encoding == b"gzip")
+        return ParsedCallHeaders(call, error=rpc_error, has_unknown_encoding=True)
+    return ParsedCallHeaders(call, method, gzip=encoding == b"gzip")
 
 
 def _metadata_value(name: bytes, value: bytes) -> str | bytes:
@@ -154,39 +161,39 @@ def _metadata_value(name: bytes, value: bytes) -> str | bytes:
             raise binascii.Error("padded, but not enough")
         return base64.b64decode(first + b"=" * missing, validate=True)
     except binascii.Error:
-        raise Refused(
+        raise GrpcError(
             Code.INTERNAL, f"malformed binary metadata in header {name.decode('ascii')}"
         ) from None
 
 
-def _unknown(path: bytes, methods: Mapping[bytes, Method]) -> Refused:
+def _unknown_method_error(path: bytes, methods: Mapping[bytes, GrpcMethod]) -> GrpcError:
     """Return the error for an unknown method or service, worded as in grpc-go."""
     text = path.decode("ascii", "replace")
     service, slash, method = text[1:].rpartition("/")
     if not slash:
-        return Refused(Code.UNIMPLEMENTED, f'malformed method name: "{text}"')
+        return GrpcError(Code.UNIMPLEMENTED, f'malformed method name: "{text}"')
     if not any(known.startswith(f"/{service}/".encode()) for known in methods):
-        return Refused(Code.UNIMPLEMENTED, f"unknown service {service}")
-    return Refused(Code.UNIMPLEMENTED, f"unknown method {method} for service {service}")
+        return GrpcError(Code.UNIMPLEMENTED, f"unknown service {service}")
+    return GrpcError(Code.UNIMPLEMENTED, f"unknown method {method} for service {service}")
 
 
-class Host(Protocol):
+class GrpcCallHost(Protocol):
     """The parts of ``H2Protocol`` that a gRPC call uses."""
 
-    asker: Client
-    connection: Connection
+    client: ClientState
+    connection: H2Connection
     owner: TaskOwner
     loop: asyncio.AbstractEventLoop
 
-    def wrote(self) -> None:
+    def schedule_flush(self) -> None:
         """Write the connection's pending output to the socket soon."""
 
 
-def _nobody(*_anything: Any) -> Any:
+def _no_handler(*_anything: Any) -> Any:
     raise AssertionError("a call without a handler was started")
 
 
-NOT_SERVED = Method("", Kind.UNARY, _nobody, _nobody)
+UNKNOWN_METHOD = GrpcMethod("", MethodKind.UNARY, _no_handler, _no_handler)
 
 
 class GrpcCall(ABC):
@@ -197,41 +204,49 @@ class GrpcCall(ABC):
 
     __slots__ = (
         "_assembler",
-        "_began_s",
         "_budgeted_bytes",
         "_deadline",
+        "_drain_waiter",
         "_head",
         "_headers_sent",
         "_host",
         "_method",
         "_request",
-        "_room",
         "_service",
+        "_started_s",
         "_stream",
         "_work",
         "ended",
     )
 
-    def __init__(self, host: Host, service: GrpcService, stream: Stream, head: CallHead) -> None:
-        stream.call = self
+    def __init__(
+        self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders
+    ) -> None:
+        stream.handler = self
         self._host = host
         self._service = service
         self._stream = stream
         self._head = head
-        self._method = head.method or NOT_SERVED
+        self._method = head.method or UNKNOWN_METHOD
         if head.method is not None:
-            service.calls.begun[head.method.path] += 1
-        self._assembler: Assembler | None = None  # for a request that spans frames
+            service.observer.calls_started[head.method.path] += 1
+        self._assembler: MessageAssembler | None = None  # for a request that spans frames
         self._request: bytes | None = None  # complete, but END_STREAM has not arrived
         self._budgeted_bytes = 0
-        self._work: Work | None = None  # the running handler
-        self._room: asyncio.Future[None] | None = None  # set while the handler waits to send
+        self._work: TaskOrPromise | None = None  # the running handler
+        self._drain_waiter: asyncio.Future[None] | None = (
+            None  # set while the handler waits to send
+        )
         self._headers_sent = False
-        self._began_s = stream.began_s  # single-request calls move this to the end of the request
+        self._started_s = (
+            stream.started_s
+        )  # single-request calls move this to the end of the request
         self.ended = False  # the status is sent, or the client is gone
         self._deadline: asyncio.TimerHandle | None = None
-        if head.call.remaining_s is not None:
-            self._deadline = host.loop.call_later(head.call.remaining_s, self._too_late)
+        if head.context.time_to_deadline_s is not None:
+            self._deadline = host.loop.call_later(
+                head.context.time_to_deadline_s, self._on_deadline
+            )
 
     @property
     def path(self) -> str:
@@ -241,83 +256,83 @@ class GrpcCall(ABC):
     # --- events from the connection ---------------------------------------------------------------
 
     @abstractmethod
-    def body(self, data: bytes, *, ended: bool) -> None:
+    def on_body(self, data: bytes, *, ended: bool) -> None:
         """Process a chunk of the request body."""
 
-    def reset(self, code: int) -> None:
+    def on_reset(self, code: int) -> None:
         """Cancel the handler, because the client reset the stream or the connection closed."""
         if not self.ended:
             self._close(Code.CANCELLED)
             self._cancel()
 
-    def drained(self) -> None:
+    def on_drained(self) -> None:
         """Wake a handler that waits to send, if the stream's send queue is short enough again."""
-        room = self._room
-        enough_bytes = self._service.limits.stream_queue_bytes // 2
-        if room is not None and self._stream.queued_bytes <= enough_bytes:
-            self._room = None
-            if not room.done():
-                room.set_result(None)
+        waiter = self._drain_waiter
+        low_water_bytes = self._service.limits.stream_queue_bytes // 2
+        if waiter is not None and self._stream.queued_bytes <= low_water_bytes:
+            self._drain_waiter = None
+            if not waiter.done():
+                waiter.set_result(None)
 
     # --- receiving requests -----------------------------------------------------------------------
 
     @property
-    def _held_bytes(self) -> int:
+    def _partial_bytes(self) -> int:
         """The number of buffered bytes of an incomplete request message."""
-        return 0 if self._assembler is None else self._assembler.held_bytes
+        return 0 if self._assembler is None else self._assembler.buffered_bytes
 
-    def _messages(self, data: bytes) -> list[bytes] | None:
+    def _assemble_messages(self, data: bytes) -> list[bytes] | None:
         """Return the messages that ``data`` completes, or None if it made the call fail."""
         assembler = self._assembler
         if assembler is None:
-            most_bytes = self._service.limits.max_message_bytes
-            assembler = self._assembler = Assembler(most_bytes, gzip=self._head.gzip)
+            max_bytes = self._service.limits.max_message_bytes
+            assembler = self._assembler = MessageAssembler(max_bytes, gzip=self._head.gzip)
         try:
             return assembler.feed(data)
-        except Refused as refusal:
-            self.refuse(refusal)
+        except GrpcError as rpc_error:
+            self.fail(rpc_error)
             return None
 
-    def _hold(self, waiting_bytes: int) -> bool:
+    def _reserve_budget(self, waiting_bytes: int) -> bool:
         """Charge the memory budget for the buffered request; return False if the call was evicted.
 
         ``waiting_bytes`` is the size of complete messages that the handler has not read yet.
         """
-        more_bytes = self._held_bytes + waiting_bytes - self._budgeted_bytes
+        more_bytes = self._partial_bytes + waiting_bytes - self._budgeted_bytes
         if more_bytes:
             budget = self._service.budget
-            if not budget.take(more_bytes, self):
-                self.give_way()
+            if not budget.reserve(more_bytes, self):
+                self.evict()
                 return False
             self._budgeted_bytes += more_bytes
             if not self._budgeted_bytes:
-                budget.forget(self)
+                budget.remove_holder(self)
         return True
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         """Fail the call with RESOURCE_EXHAUSTED, because the memory budget is used up."""
-        self.refuse(Refused(Code.RESOURCE_EXHAUSTED, TOO_MUCH))
+        self.fail(GrpcError(Code.RESOURCE_EXHAUSTED, BUDGET_EXHAUSTED_MESSAGE))
 
     def _decode(self, message: bytes) -> Any:
         """Decode a request message; raise GrpcError if it is malformed."""
         try:
             return self._method.decode(message)
         except Exception as error:
-            if self._method.kind is Kind.UNARY:
+            if self._method.kind is MethodKind.UNARY:
                 text = f"grpc: error unmarshalling request: {error}"
-                raise Refused(Code.INTERNAL, text) from None
+                raise GrpcError(Code.INTERNAL, text) from None
             text = f"grpc: failed to unmarshal the received message {error}"
-            raise Refused(Code.INTERNAL, text) from None
+            raise GrpcError(Code.INTERNAL, text) from None
 
     # --- the handler ---
 
     def _start(self, request: Any) -> None:
         """Schedule the handler of a streaming call, with its request or its request iterator."""
-        self._host.owner.portions.do(self._host.asker, partial(self._start_task, request))
+        self._host.owner.pacer.submit(self._host.client, partial(self._start_task, request))
 
     def _start_task(self, request: Any) -> None:
         # A closed connection resets the call later.
-        if not (self.ended or self._host.connection.dead):
+        if not (self.ended or self._host.connection.is_closed):
             self._work = self._host.owner.create_task(self._run(request))
 
     async def _run(self, request: Any) -> None:
@@ -325,44 +340,46 @@ class GrpcCall(ABC):
         try:
             await self._serve(request)
         except asyncio.CancelledError:
-            self.stopped()
+            self.on_server_stopped()
             raise
         except Exception as error:
-            self._failed(error)
+            self._on_handler_error(error)
 
     async def _serve(self, request: Any) -> None:
         """Run a streaming handler, then end the call with status OK."""
-        await self._method.handler(request, self._send, self._head.call)
+        await self._method.handler(request, self._send, self._head.context)
         if not self.ended:
             if not self._headers_sent:
                 self._start_headers()
             self._send_status(Code.OK, "")
 
-    def refuse(self, refusal: Refused) -> None:
+    def fail(self, rpc_error: GrpcError) -> None:
         """End the call with an error status and cancel its handler."""
         if not self.ended:
-            self._send_status(refusal.code, refusal.text)
+            self._send_status(rpc_error.code, rpc_error.text)
             self._cancel()
 
-    def stopped(self) -> None:
+    def on_server_stopped(self) -> None:
         """End the call with the status for a server that is shutting down."""
         if not self.ended:
-            told = self._service.calls.stopped
-            self._send_status(told.code, told.text)
+            error = self._service.observer.shutdown_error
+            self._send_status(error.code, error.text)
 
-    def _failed(self, error: Exception) -> None:
+    def _on_handler_error(self, error: Exception) -> None:
         """End the call with the status to which the ``CallObserver`` maps a handler's error."""
-        refusal = self._service.calls.refusal(self._method.path, error)
-        self._send_status(refusal.code, refusal.text)
+        rpc_error = self._service.observer.to_grpc_error(self._method.path, error)
+        self._send_status(rpc_error.code, rpc_error.text)
 
-    def _too_late(self) -> None:
-        self._host.connection.expire(self._stream)
-        self.refuse(Refused(Code.DEADLINE_EXCEEDED, LATE))
+    def _on_deadline(self) -> None:
+        self._host.connection.expect_reset(self._stream)
+        self.fail(GrpcError(Code.DEADLINE_EXCEEDED, DEADLINE_EXCEEDED_MESSAGE))
 
     def _cancel(self) -> None:
         work, self._work = self._work, None
-        if isinstance(work, asyncio.Task) and not self._host.connection.dead:  # else already paced
-            self._host.owner.portions.do(self._host.asker, work.cancel)
+        if (
+            isinstance(work, asyncio.Task) and not self._host.connection.is_closed
+        ):  # else already paced
+            self._host.owner.pacer.submit(self._host.client, work.cancel)
         elif work is not None:
             work.cancel()
 
@@ -379,70 +396,72 @@ class GrpcCall(ABC):
         count = 1
         if type(message) is list:
             count = len(message)
-            data = b"".join([framed(one, gzip=gzip) for one in message])
+            data = b"".join([frame_message(one, gzip=gzip) for one in message])
         else:
             data = message if type(message) is bytes else message.SerializeToString()
-            if len(data) < LARGE_BYTES or gzip:
-                data = framed(data, gzip=gzip)
+            if len(data) < ZERO_COPY_MIN_BYTES or gzip:
+                data = frame_message(data, gzip=gzip)
             else:
-                connection.data(stream, PREFIX.pack(0, len(data)), end=False)
-        connection.data(stream, data, end=False)
-        self._host.wrote()
-        service.calls.sent[self._method.path] += count
-        await self._wait_for_room()
+                connection.send_data(stream, MESSAGE_PREFIX.pack(0, len(data)), end=False)
+        connection.send_data(stream, data, end=False)
+        self._host.schedule_flush()
+        service.observer.messages_sent[self._method.path] += count
+        await self._wait_until_drained()
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_until_drained(self) -> None:
         """Wait until the client has received most of the queued responses."""
         if self._stream.queued_bytes > self._service.limits.stream_queue_bytes:
-            self._room = self._host.loop.create_future()
-            await self._room
+            self._drain_waiter = self._host.loop.create_future()
+            await self._drain_waiter
 
     def _start_headers(self) -> None:
         self._headers_sent = True
         connection = self._host.connection
-        block = connection.encoder.encode(GZIP_HEAD if self._head.gzip else RESPONSE_HEAD)
-        connection.headers(self._stream, block, end=False)
+        block = connection.encoder.encode(
+            GZIP_RESPONSE_HEADERS if self._head.gzip else RESPONSE_HEADERS
+        )
+        connection.send_headers(self._stream, block, end=False)
 
     def _send_response(self, response: Any) -> None:
         """Send the response of a unary call, followed by its status."""
         if self.ended:
             return
-        if type(response) is InPieces:
+        if type(response) is ChunkedMessage:
             if not self._head.gzip:
-                self._send_pieces(response)
+                self._send_chunks(response)
                 return
             response = b"".join(response)
         # This raises if the handler returned something other than a message.
         data = response if type(response) is bytes else response.SerializeToString()
-        head, message = RESPONSE_BLOCK, PREFIX.pack(0, len(data)) + data
+        head, message = RESPONSE_HEADER_BLOCK, MESSAGE_PREFIX.pack(0, len(data)) + data
         if self._head.gzip:
-            head, message = GZIP_BLOCK, framed(data, gzip=True)
-        self._host.connection.respond(self._stream, head, message, OK_BLOCK)
-        self._host.wrote()
+            head, message = GZIP_HEADER_BLOCK, frame_message(data, gzip=True)
+        self._host.connection.send_response(self._stream, head, message, OK_TRAILER_BLOCK)
+        self._host.schedule_flush()
         self._close(Code.OK)
 
-    def _send_pieces(self, pieces: InPieces) -> None:
+    def _send_chunks(self, chunks: ChunkedMessage) -> None:
         """Send a large unary response chunk by chunk, as flow control allows."""
-        prefix = _prefix(sum(map(len, pieces)))
-        self._host.connection.respond_in_pieces(
-            self._stream, RESPONSE_BLOCK, [prefix, *pieces], OK_BLOCK
+        prefix = _prefix(sum(map(len, chunks)))
+        self._host.connection.send_chunked_response(
+            self._stream, RESPONSE_HEADER_BLOCK, [prefix, *chunks], OK_TRAILER_BLOCK
         )
-        self._host.wrote()
+        self._host.schedule_flush()
         self._close(Code.OK)
 
     def _send_status(self, code: Code, text: str) -> None:
         """End the call with trailers. If nothing was sent yet, it is a trailers-only response."""
         if self.ended:
             return
-        fields = [] if self._headers_sent else list(RESPONSE_HEAD)
+        fields = [] if self._headers_sent else list(RESPONSE_HEADERS)
         fields.append((b"grpc-status", b"%d" % code))
         if text:
-            fields.append((b"grpc-message", percent_encoded(text)))
-        if self._head.unknown_encoding:
+            fields.append((b"grpc-message", percent_encode(text)))
+        if self._head.has_unknown_encoding:
             fields.append(ACCEPTED_ENCODINGS)
         connection = self._host.connection
-        connection.headers(self._stream, connection.encoder.encode(tuple(fields)), end=True)
-        self._host.wrote()
+        connection.send_headers(self._stream, connection.encoder.encode(tuple(fields)), end=True)
+        self._host.schedule_flush()
         self._close(code)
 
     def _close(self, code: Code) -> None:
@@ -452,70 +471,78 @@ class GrpcCall(ABC):
             self._deadline.cancel()
         service = self._service
         if self._budgeted_bytes:
-            service.budget.take(-self._budgeted_bytes, self)
-            service.budget.forget(self)
+            service.budget.reserve(-self._budgeted_bytes, self)
+            service.budget.remove_holder(self)
             self._budgeted_bytes = 0
-        if self._method is not NOT_SERVED:
-            taken_s = self._host.loop.time() - self._began_s
-            service.calls.handled(self._method.path, code, taken_s, self._head.call.client)
+        if self._method is not UNKNOWN_METHOD:
+            taken_s = self._host.loop.time() - self._started_s
+            service.observer.on_call_finished(
+                self._method.path, code, taken_s, self._head.context.client_address
+            )
 
 
 def _prefix(size_bytes: int) -> bytes:
     """Return the length prefix of an uncompressed message; raise GrpcError if it is too large."""
-    if size_bytes > MOST_SENT_BYTES:
-        text = f"trying to send message larger than max ({size_bytes} vs. {MOST_SENT_BYTES})"
-        raise Refused(Code.RESOURCE_EXHAUSTED, f"grpc: {text}")
-    return PREFIX.pack(0, size_bytes)
+    if size_bytes > MAX_RESPONSE_BYTES:
+        text = f"trying to send message larger than max ({size_bytes} vs. {MAX_RESPONSE_BYTES})"
+        raise GrpcError(Code.RESOURCE_EXHAUSTED, f"grpc: {text}")
+    return MESSAGE_PREFIX.pack(0, size_bytes)
 
 
-class RefusedCall(GrpcCall):
+class RejectedCall(GrpcCall):
     """A call rejected on its headers, such as one to an unknown method. It has no handler."""
 
     __slots__ = ()
 
-    def __init__(self, host: Host, service: GrpcService, stream: Stream, head: CallHead) -> None:
+    def __init__(
+        self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders
+    ) -> None:
         super().__init__(host, service, stream, head)
-        assert head.refusal is not None
-        self.refuse(head.refusal)
+        assert head.error is not None
+        self.fail(head.error)
 
-    def body(self, data: bytes, *, ended: bool) -> None:
+    def on_body(self, data: bytes, *, ended: bool) -> None:
         """Discard request data that the client sent before it saw the rejection."""
 
 
-class OneRequestCall(GrpcCall):
+class SingleRequestCall(GrpcCall):
     """A call with exactly one request message. Its handler starts when the request is complete."""
 
     __slots__ = ()
 
-    def body(self, data: bytes, *, ended: bool) -> None:
+    def on_body(self, data: bytes, *, ended: bool) -> None:
         """Buffer the request, and start the handler when the client ends its side of the stream."""
         if self.ended:
             return
         if ended:
-            self._began_s = self._host.connection.now_s
-            if self._assembler is None and len(data) >= PREFIX.size:  # the common case
-                compressed, length = PREFIX.unpack_from(data)
-                most_bytes = self._service.limits.max_message_bytes
-                if not compressed and length == len(data) - PREFIX.size and length <= most_bytes:
-                    self._begin(data[PREFIX.size :])
+            self._started_s = self._host.connection.last_received_s
+            if self._assembler is None and len(data) >= MESSAGE_PREFIX.size:  # the common case
+                compressed, length = MESSAGE_PREFIX.unpack_from(data)
+                max_bytes = self._service.limits.max_message_bytes
+                if (
+                    not compressed
+                    and length == len(data) - MESSAGE_PREFIX.size
+                    and length <= max_bytes
+                ):
+                    self._begin(data[MESSAGE_PREFIX.size :])
                     return
-        messages = self._messages(data)
+        messages = self._assemble_messages(data)
         if messages is None:
             return
         for message in messages:
             if self._request is not None:
-                self.refuse(SECOND_REQUEST)
+                self.fail(SECOND_REQUEST_ERROR)
                 return
             self._request = message
         if not ended:
-            if self._hold(len(self._request or b"")):
-                self._host.connection.consumed(self._stream, len(data))
-                self._host.wrote()
-        elif self._request is None or self._held_bytes:
-            self.refuse(NO_REQUEST)
+            if self._reserve_budget(len(self._request or b"")):
+                self._host.connection.acknowledge_data(self._stream, len(data))
+                self._host.schedule_flush()
+        elif self._request is None or self._partial_bytes:
+            self.fail(MISSING_REQUEST_ERROR)
         else:
             message, self._request = self._request, None
-            self._hold(0)  # running requests have other limits
+            self._reserve_budget(0)  # running requests have other limits
             self._begin(message)
 
     @abstractmethod
@@ -523,7 +550,7 @@ class OneRequestCall(GrpcCall):
         """Pass the complete request message to the handler."""
 
 
-class ServerStreamCall(OneRequestCall):
+class ServerStreamCall(SingleRequestCall):
     """A gRPC call with one request and a stream of responses."""
 
     __slots__ = ()
@@ -531,13 +558,13 @@ class ServerStreamCall(OneRequestCall):
     def _begin(self, message: bytes) -> None:
         try:
             request = self._decode(message)
-        except Refused as refusal:
-            self.refuse(refusal)
+        except GrpcError as rpc_error:
+            self.fail(rpc_error)
         else:
             self._start(request)
 
 
-class UnaryCall(OneRequestCall):
+class UnaryCall(SingleRequestCall):
     """A gRPC call with one request and one response. Only a coroutine handler gets a task."""
 
     __slots__ = ()
@@ -549,49 +576,49 @@ class UnaryCall(OneRequestCall):
                 request = method.decode(message)
             except Exception:
                 request = self._decode(message)  # raises the proper GrpcError
-            work = method.handler(request, self._head.call)
+            work = method.handler(request, self._head.context)
         except Exception as error:
-            self._failed(error)
+            self._on_handler_error(error)
             return
-        self.follow(work)
+        self.respond_when_done(work)
 
-    def follow(self, work: Awaitable[Any]) -> None:
+    def respond_when_done(self, work: Awaitable[Any]) -> None:
         """Send the result of ``work``, the promise or coroutine of a handler, once it is ready."""
         owner = self._host.owner
-        if isinstance(work, Answer):
+        if isinstance(work, Promise):
             if work.done():
-                self._settled(work)
+                self._on_promise_done(work)
                 return
             self._work = work
-            owner.wait_for(work, self._settled)
+            owner.watch_promise(work, self._on_promise_done)
         else:
             self._work = owner.create_task(self._run(work), begun=work)
 
-    def _settled(self, answer: Answer[Any]) -> None:
+    def _on_promise_done(self, promise: Promise[Any]) -> None:
         """Send the result or error of the handler's promise, or start its retry."""
         self._work = None  # free the result, which may be large, while its copy is queued
-        if answer.error is not None and answer.goes_on:
+        if promise.error is not None and promise.needs_retry:
             # This runs in the context of the code that resolved the promise.
-            giver = ASKER.set(self._host.asker)
-            self._work = self._host.owner.create_task(self._run(answer))
-            ASKER.reset(giver)
+            token = CURRENT_CLIENT.set(self._host.client)
+            self._work = self._host.owner.create_task(self._run(promise))
+            CURRENT_CLIENT.reset(token)
             return
         try:
-            self._send_response(answer.result())
+            self._send_response(promise.result())
         except asyncio.CancelledError:
-            self.stopped()
+            self.on_server_stopped()
         except Exception as error:
-            self._failed(error)
+            self._on_handler_error(error)
 
     async def _serve(self, request: Any) -> None:
         """Await a handler that was already called; ``request`` is the awaitable it returned."""
         response = await request
-        if type(response) is Flowing:
-            await self._flow(response)
+        if type(response) is LazyMessage:
+            await self._send_lazy_message(response)
         else:
             self._send_response(response)
 
-    async def _flow(self, message: Flowing) -> None:
+    async def _send_lazy_message(self, message: LazyMessage) -> None:
         """Send a unary response whose parts are produced as the client receives them.
 
         The response is never compressed, because the prefix needs its length in advance.
@@ -601,16 +628,16 @@ class UnaryCall(OneRequestCall):
             prefix = _prefix(left_bytes)
             if not self.ended:
                 self._start_headers()
-                self._host.connection.data(self._stream, prefix, end=False)
+                self._host.connection.send_data(self._stream, prefix, end=False)
             async for part in parts:
                 if self.ended:  # the paced cancellation of this task is still pending
                     raise asyncio.CancelledError
                 left_bytes -= sum(map(len, part))
-                self._host.connection.part(self._stream, part)
-                self._host.wrote()
-                await self._wait_for_room()
+                self._host.connection.send_body_part(self._stream, part)
+                self._host.schedule_flush()
+                await self._wait_until_drained()
         if left_bytes:
-            raise Refused(Code.INTERNAL, f"grpc: the response lacks {left_bytes} bytes")
+            raise GrpcError(Code.INTERNAL, f"grpc: the response lacks {left_bytes} bytes")
         self._send_status(Code.OK, "")
 
 
@@ -622,45 +649,47 @@ class BidiCall(GrpcCall):
     """
 
     __slots__ = (
-        "_arrived",
         "_client_done",
-        "_held_back_bytes",
+        "_message_waiter",
         "_queue",
         "_queued_bytes",
+        "_withheld_window_bytes",
         "started",
     )
 
-    def __init__(self, host: Host, service: GrpcService, stream: Stream, head: CallHead) -> None:
+    def __init__(
+        self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders
+    ) -> None:
         super().__init__(host, service, stream, head)
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0
-        self._held_back_bytes = 0  # received, but not yet returned to the window
+        self._withheld_window_bytes = 0  # received, but not yet returned to the window
         self._client_done = False
-        self._arrived: asyncio.Future[None] | None = None
-        few = len(host.connection.streams) <= STREAMS_STARTED_AT_ONCE
-        self.started = few or not self._method.client_first
+        self._message_waiter: asyncio.Future[None] | None = None
+        few = len(host.connection.streams) <= MAX_EAGERLY_STARTED_STREAMS
+        self.started = few or not self._method.waits_for_first_request
         if self.started:
             self._start(self._requests())
 
-    def body(self, data: bytes, *, ended: bool) -> None:
+    def on_body(self, data: bytes, *, ended: bool) -> None:
         """Queue received messages. The flow-control window reopens as the handler reads them."""
         if self.ended:
             return
-        messages = self._messages(data)
+        messages = self._assemble_messages(data)
         if messages is None:
             return
         self._queue += messages
-        self._queued_bytes += sum(map(len, messages)) + MESSAGE_BYTES * len(messages)
-        if not self._hold(self._queued_bytes):
+        self._queued_bytes += sum(map(len, messages)) + MESSAGE_OVERHEAD_BYTES * len(messages)
+        if not self._reserve_budget(self._queued_bytes):
             self._queue.clear()
             return
         self._client_done = ended
-        self._held_back_bytes += len(data)
+        self._withheld_window_bytes += len(data)
         self._open_window()
         if not self.started and (self._queue or ended):
             self.started = True
             self._start(self._requests())
-        arrived = self._arrived
+        arrived = self._message_waiter
         if arrived is not None and (self._queue or ended) and not arrived.done():
             arrived.set_result(None)
 
@@ -669,29 +698,29 @@ class BidiCall(GrpcCall):
         while True:
             while queue:
                 message = queue.popleft()
-                self._queued_bytes -= len(message) + MESSAGE_BYTES
+                self._queued_bytes -= len(message) + MESSAGE_OVERHEAD_BYTES
                 if not self.ended:
-                    self._hold(self._queued_bytes)
+                    self._reserve_budget(self._queued_bytes)
                 self._open_window()
-                self._service.calls.received[self._method.path] += 1
+                self._service.observer.messages_received[self._method.path] += 1
                 yield self._decode(message)
             if self._client_done:
-                if self._held_bytes:
-                    raise Refused(Code.INTERNAL, "unexpected EOF")
+                if self._partial_bytes:
+                    raise GrpcError(Code.INTERNAL, "unexpected EOF")
                 return
-            self._arrived = self._host.loop.create_future()
-            await self._arrived
-            self._arrived = None
+            self._message_waiter = self._host.loop.create_future()
+            await self._message_waiter
+            self._message_waiter = None
 
     def _open_window(self) -> None:
-        if self._held_back_bytes and len(self._queue) < MOST_QUEUED_MESSAGES:
-            self._host.connection.consumed(self._stream, self._held_back_bytes)
-            self._held_back_bytes = 0
-            self._host.wrote()
+        if self._withheld_window_bytes and len(self._queue) < MAX_QUEUED_MESSAGES:
+            self._host.connection.acknowledge_data(self._stream, self._withheld_window_bytes)
+            self._withheld_window_bytes = 0
+            self._host.schedule_flush()
 
 
-KINDS: dict[Kind, type[GrpcCall]] = {
-    Kind.UNARY: UnaryCall,
-    Kind.SERVER_STREAM: ServerStreamCall,
-    Kind.BIDI: BidiCall,
+CALL_CLASS_BY_KIND: dict[MethodKind, type[GrpcCall]] = {
+    MethodKind.UNARY: UnaryCall,
+    MethodKind.SERVER_STREAM: ServerStreamCall,
+    MethodKind.BIDI: BidiCall,
 }

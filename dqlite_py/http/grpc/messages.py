@@ -10,14 +10,14 @@ import zlib
 from collections.abc import AsyncGenerator
 from typing import NamedTuple
 
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 
-PREFIX = struct.Struct(">BL")
+MESSAGE_PREFIX = struct.Struct(">BL")
 GZIP_WINDOW_BITS = 31  # selects the gzip format in zlib
 GZIP_LEVEL = 1
 
 
-class InPieces(list[bytes]):
+class ChunkedMessage(list[bytes]):
     """A large encoded message, as a list of chunks that are sent in order.
 
     A worker thread builds it, and the event loop never copies the whole message.
@@ -26,109 +26,109 @@ class InPieces(list[bytes]):
     __slots__ = ()
 
 
-class Flowing(NamedTuple):
+class LazyMessage(NamedTuple):
     """An encoded message too large for memory: its size and a generator of its parts.
 
     The next part is requested when the client has received most of the previous ones.
     """
 
     size_bytes: int
-    parts: AsyncGenerator[InPieces, None]
+    parts: AsyncGenerator[ChunkedMessage, None]
 
 
-class Assembler:
+class MessageAssembler:
     """Splits a gRPC body into messages, buffering at most one incomplete message.
 
     Raises GrpcError for a message larger than ``max_bytes`` as soon as its prefix arrives, and for
     a compressed message in a call that declared no compression.
     """
 
-    __slots__ = ("_gzip", "_held", "_most_bytes", "_needed_bytes")
+    __slots__ = ("_buffer", "_gzip", "_max_bytes", "_needed_bytes")
 
-    def __init__(self, most_bytes: int, *, gzip: bool) -> None:
-        self._most_bytes = most_bytes
+    def __init__(self, max_bytes: int, *, gzip: bool) -> None:
+        self._max_bytes = max_bytes
         self._gzip = gzip
-        self._held = bytearray()  # a single buffer, so tiny frames add no overhead
-        self._needed_bytes = PREFIX.size  # buffer size at which parsing can continue
+        self._buffer = bytearray()  # a single buffer, so tiny frames add no overhead
+        self._needed_bytes = MESSAGE_PREFIX.size  # buffer size at which parsing can continue
 
     @property
-    def held_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The number of buffered bytes of the incomplete message."""
-        return len(self._held)
+        return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
         """Return the messages that ``data`` completes."""
-        if len(self._held) + len(data) < self._needed_bytes:
-            self._held += data
+        if len(self._buffer) + len(data) < self._needed_bytes:
+            self._buffer += data
             return []
-        if self._held:
-            self._held += data
-            data = bytes(self._held)
-            self._held = bytearray()
+        if self._buffer:
+            self._buffer += data
+            data = bytes(self._buffer)
+            self._buffer = bytearray()
         messages, start, size = [], 0, len(data)
-        self._needed_bytes = PREFIX.size
-        while size - start >= PREFIX.size:
-            compressed, length = PREFIX.unpack_from(data, start)
+        self._needed_bytes = MESSAGE_PREFIX.size
+        while size - start >= MESSAGE_PREFIX.size:
+            compressed, length = MESSAGE_PREFIX.unpack_from(data, start)
             self._check(compressed, length)
-            end = start + PREFIX.size + length
+            end = start + MESSAGE_PREFIX.size + length
             if end > size:
                 self._needed_bytes = end - start
                 break
-            message = data[start + PREFIX.size : end]
-            messages.append(self._inflated(message) if compressed else message)
+            message = data[start + MESSAGE_PREFIX.size : end]
+            messages.append(self._decompress(message) if compressed else message)
             start = end
         if start < size:
-            self._held += data[start:]
+            self._buffer += data[start:]
         return messages
 
     def _check(self, compressed: int, length: int) -> None:
         if compressed > 1:
-            raise Refused(Code.INTERNAL, f"grpc: received unexpected payload format {compressed}")
+            raise GrpcError(Code.INTERNAL, f"grpc: received unexpected payload format {compressed}")
         if compressed and not self._gzip:
-            raise Refused(
+            raise GrpcError(
                 Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding"
             )
-        if length > self._most_bytes:
-            raise Refused(
+        if length > self._max_bytes:
+            raise GrpcError(
                 Code.RESOURCE_EXHAUSTED,
-                f"grpc: received message larger than max ({length} vs. {self._most_bytes})",
+                f"grpc: received message larger than max ({length} vs. {self._max_bytes})",
             )
 
-    def _inflated(self, data: bytes) -> bytes:
+    def _decompress(self, data: bytes) -> bytes:
         inflater = zlib.decompressobj(GZIP_WINDOW_BITS)
         try:
-            message = inflater.decompress(data, self._most_bytes + 1)
+            message = inflater.decompress(data, self._max_bytes + 1)
         except zlib.error as error:
-            raise Refused(
+            raise GrpcError(
                 Code.INTERNAL, f"grpc: failed to decompress the received message: {error}"
             ) from None
-        if len(message) > self._most_bytes:
-            raise Refused(
+        if len(message) > self._max_bytes:
+            raise GrpcError(
                 Code.RESOURCE_EXHAUSTED,
                 "grpc: message after decompression larger than max "
-                f"({len(message)} vs. {self._most_bytes})",
+                f"({len(message)} vs. {self._max_bytes})",
             )
         if not inflater.eof:
-            raise Refused(
+            raise GrpcError(
                 Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF"
             )
         if inflater.unused_data:  # decoding only the first gzip member would change the message
-            raise Refused(
+            raise GrpcError(
                 Code.INTERNAL, "grpc: failed to decompress the received message: more than one"
             )
         return message
 
 
-def framed(data: bytes, *, gzip: bool) -> bytes:
+def frame_message(data: bytes, *, gzip: bool) -> bytes:
     """Return a message with its length prefix, compressed if ``gzip`` is set."""
     if gzip:
         deflater = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, GZIP_WINDOW_BITS)
         packed = deflater.compress(data) + deflater.flush()
-        return PREFIX.pack(1, len(packed)) + packed
-    return PREFIX.pack(0, len(data)) + data
+        return MESSAGE_PREFIX.pack(1, len(packed)) + packed
+    return MESSAGE_PREFIX.pack(0, len(data)) + data
 
 
-def percent_encoded(text: str) -> bytes:
+def percent_encode(text: str) -> bytes:
     """Percent-encode a status message for the ``grpc-message`` header, keeping printable ASCII.
 
     Spaces are encoded too if the text starts or ends with one, which a header value must not (RFC

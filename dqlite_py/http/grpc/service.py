@@ -7,13 +7,13 @@ from dataclasses import field
 from enum import IntEnum, StrEnum
 from typing import Any, Protocol
 
-from dqlite_py.http.budget import Budget
+from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.records import dataclass
 
 # The function with which a streaming handler sends a message, an encoded message, or a list of
 # encoded messages. It waits while the send queue is full, so a slow client slows only its own
 # handler.
-Send = Callable[[Any], Awaitable[None]]
+SendResponse = Callable[[Any], Awaitable[None]]
 
 
 class Code(IntEnum):
@@ -38,7 +38,7 @@ class Code(IntEnum):
     UNAUTHENTICATED = 16
 
 
-class Refused(Exception):
+class GrpcError(Exception):
     """A gRPC status other than OK, with its ``code`` and its message in ``text``."""
 
     def __init__(self, code: Code, text: str) -> None:
@@ -47,7 +47,7 @@ class Refused(Exception):
         self.text = text
 
 
-class Kind(StrEnum):
+class MethodKind(StrEnum):
     """Whether a gRPC method is unary, server-streaming or bidirectional."""
 
     UNARY = "unary"
@@ -56,7 +56,7 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class CallContext:
     """Information about a gRPC call that its handler receives in addition to the request.
 
     ``metadata`` has lower-case keys, and keeps the first value of a repeated key. A value is bytes
@@ -65,19 +65,19 @@ class Call:
     """
 
     metadata: Mapping[str, str | bytes] = field(default_factory=dict)
-    remaining_s: float | None = None  # time until the deadline, as of the call's arrival
+    time_to_deadline_s: float | None = None  # time until the deadline, as of the call's arrival
     certificate_name: str | None = None  # the common name in the client's verified certificate
-    client: str = ""
+    client_address: str = ""
     caller: Any = None  # the identity that the application has authenticated
-    takes_flowing: bool = False  # a unary handler may return a ``LazyMessage``
+    accepts_lazy_message: bool = False  # a unary handler may return a ``LazyMessage``
     is_restricted: bool = False  # the authenticated caller is not an administrator
 
 
-AtOnce = Callable[[bytes, Call], bytes | Awaitable[Any] | None]
+FastPathHandler = Callable[[bytes, CallContext], bytes | Awaitable[Any] | None]
 
 
 @dataclass(frozen=True, slots=True)
-class Method:
+class GrpcMethod:
     """A gRPC method with its handler, whose signature depends on ``kind``.
 
     - Unary: ``(request, CallContext) -> response``.
@@ -90,13 +90,13 @@ class Method:
     """
 
     path: str  # "/package.Service/Method"
-    kind: Kind
+    kind: MethodKind
     decode: Callable[[bytes], Any]
     handler: Callable[..., Awaitable[Any]]
-    client_first: bool = False  # the bidi handler is idle until then
+    waits_for_first_request: bool = False  # the bidi handler is idle until then
     # Only for unary methods without side effects. It returns the encoded response, an awaitable of
     # it, or None to fall back to ``handler``.
-    at_once: AtOnce | None = None
+    fast_path: FastPathHandler | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,22 +107,22 @@ class GrpcLimits:
         2 * 1024 * 1024
     )  # for requests; responses are unlimited (etcd's defaults)
     stream_queue_bytes: int = 64 * 1024  # of queued responses, beyond which the handler waits
-    partial_bytes: int = 64 * 1024 * 1024  # across all connections
+    max_incomplete_request_bytes: int = 64 * 1024 * 1024  # across all connections
 
 
-class Calls(Protocol):
+class CallObserver(Protocol):
     """The application's hooks into gRPC calls: counters and error mapping. No method may raise."""
 
     # All three counters are keyed by method path, and have an entry for every method.
-    begun: dict[str, int]
-    received: dict[str, int]  # of streaming requests
-    sent: dict[str, int]  # of streaming responses
-    stopped: Refused  # the status of calls that a shutdown interrupts
+    calls_started: dict[str, int]
+    messages_received: dict[str, int]  # of streaming requests
+    messages_sent: dict[str, int]  # of streaming responses
+    shutdown_error: GrpcError  # the status of calls that a shutdown interrupts
 
-    def refusal(self, path: str, error: Exception) -> Refused:
+    def to_grpc_error(self, path: str, error: Exception) -> GrpcError:
         """Return the gRPC status for an exception that the handler of ``path`` raised."""
 
-    def handled(self, path: str, code: Code, taken_s: float, client: str, /) -> None:
+    def on_call_finished(self, path: str, code: Code, taken_s: float, client: str, /) -> None:
         """Record a finished call with its status, its duration and the client's address."""
 
 
@@ -130,12 +130,12 @@ class Calls(Protocol):
 class GrpcService:
     """The gRPC methods of a server by path, and the state that all their calls share."""
 
-    methods: Mapping[bytes, Method]
-    calls: Calls
+    methods: Mapping[bytes, GrpcMethod]
+    observer: CallObserver
     limits: GrpcLimits
-    budget: Budget
+    budget: RequestMemoryBudget
 
 
-def each(sent: Any) -> list[Any]:
+def as_message_list(sent: Any) -> list[Any]:
     """Return the argument of a ``SendResponse`` call as a list of messages."""
     return sent if type(sent) is list else [sent]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dqlite_py.http.grpc.service import Code, Refused
+from dqlite_py.http.grpc.service import Code, GrpcError
 
 MAX_DIGITS = 8
 
@@ -16,10 +16,10 @@ _UNIT_S = {
 }
 
 
-def seconds(value: bytes) -> float:
+def parse_timeout(value: bytes) -> float:
     """Return a ``grpc-timeout`` header value in seconds; raise GrpcError if it is malformed."""
     unit_s = _UNIT_S.get(value[-1]) if value else None
     digits = value[:-1]
     if unit_s is None or not 1 <= len(digits) <= MAX_DIGITS or not digits.isdigit():
-        raise Refused(Code.INTERNAL, "malformed grpc-timeout")
+        raise GrpcError(Code.INTERNAL, "malformed grpc-timeout")
     return int(digits) * unit_s

@@ -12,18 +12,28 @@ from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
-from dqlite_py.http.grpc.call import OK_BLOCK, RESPONSE_BLOCK, CallHead, Host, UnaryCall
-from dqlite_py.http.grpc.messages import PREFIX
+from dqlite_py.http.grpc.call import (
+    OK_TRAILER_BLOCK,
+    RESPONSE_HEADER_BLOCK,
+    GrpcCallHost,
+    ParsedCallHeaders,
+    UnaryCall,
+)
+from dqlite_py.http.grpc.messages import MESSAGE_PREFIX
 from dqlite_py.http.grpc.service import Code, GrpcService
 from dqlite_py.http.h2 import frames
 
-_BEFORE: Final = Struct(f">BHBBL{len(RESPONSE_BLOCK)}sBHBBLBL")
-_BEHIND: Final = Struct(f">BHBBL{len(OK_BLOCK)}s")
-_LAST: Final = frames.END_HEADERS | frames.END_STREAM
+_RESPONSE_PREFIX: Final = Struct(f">BHBBL{len(RESPONSE_HEADER_BLOCK)}sBHBBLBL")
+_RESPONSE_TRAILERS: Final = Struct(f">BHBBL{len(OK_TRAILER_BLOCK)}s")
+_TRAILER_FLAGS: Final = frames.END_HEADERS | frames.END_STREAM
 
 
-def answer(
-    host: Host, service: GrpcService, data: bytes, now_s: float, write: Callable[[bytes], object]
+def try_fast_path(
+    host: GrpcCallHost,
+    service: GrpcService,
+    data: bytes,
+    now_s: float,
+    write: Callable[[bytes], object],
 ) -> bool:
     """Serve ``data`` if it is a fast-path call; return False if it needs the general path.
 
@@ -31,41 +41,47 @@ def answer(
     a stream is opened, and the response follows on the general path.
     """
     connection = host.connection
-    request = connection.whole_request(data)
+    request = connection.match_fast_path_request(data)
     if request is None:
         return False
     head, stream_id, body_at = request
-    call_head: CallHead | None = head.read_as
+    call_head: ParsedCallHeaders | None = head.cached_parse
     method = None if call_head is None else call_head.method
-    if call_head is None or method is None or method.at_once is None:
+    if call_head is None or method is None or method.fast_path is None:
         return False
-    if len(data) < body_at + PREFIX.size:
+    if len(data) < body_at + MESSAGE_PREFIX.size:
         return False
-    compressed, length = PREFIX.unpack_from(data, body_at)
-    message_at = body_at + PREFIX.size
+    compressed, length = MESSAGE_PREFIX.unpack_from(data, body_at)
+    message_at = body_at + MESSAGE_PREFIX.size
     if compressed or message_at + length != len(data):
         return False
     try:
-        found = method.at_once(data[message_at:], call_head.call)
+        response = method.fast_path(data[message_at:], call_head.context)
     except Exception:  # the general path hits the same error and reports it
         return False
-    if found is None:
+    if response is None:
         return False
-    if not isinstance(found, bytes):
-        stream = connection.open_whole(head, stream_id, len(data) - body_at, now_s)
-        UnaryCall(host, service, stream, call_head).follow(found)
+    if not isinstance(response, bytes):
+        stream = connection.open_fast_path_stream(head, stream_id, len(data) - body_at, now_s)
+        UnaryCall(host, service, stream, call_head).respond_when_done(response)
         return True
-    size = len(found)
-    if not connection.answers_whole(stream_id, len(data) - body_at, size + PREFIX.size, now_s):
+    size = len(response)
+    if not connection.reserve_fast_path_response(
+        stream_id, len(data) - body_at, size + MESSAGE_PREFIX.size, now_s
+    ):
         return False  # the method has no side effects, so the general path can repeat it
-    before = _BEFORE.pack(
-        0, len(RESPONSE_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id, RESPONSE_BLOCK,
-        0, size + PREFIX.size, frames.DATA, 0, stream_id,
+    prefix = _RESPONSE_PREFIX.pack(
+        0, len(RESPONSE_HEADER_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id, RESPONSE_HEADER_BLOCK,
+        0, size + MESSAGE_PREFIX.size, frames.DATA, 0, stream_id,
         0, size,
     )  # fmt: skip
-    behind = _BEHIND.pack(0, len(OK_BLOCK), frames.HEADERS, _LAST, stream_id, OK_BLOCK)
-    write(b"".join((before, found, behind)))
-    calls = service.calls
-    calls.begun[method.path] += 1
-    calls.handled(method.path, Code.OK, host.loop.time() - now_s, call_head.call.client)
+    trailers = _RESPONSE_TRAILERS.pack(
+        0, len(OK_TRAILER_BLOCK), frames.HEADERS, _TRAILER_FLAGS, stream_id, OK_TRAILER_BLOCK
+    )
+    write(b"".join((prefix, response, trailers)))
+    observer = service.observer
+    observer.calls_started[method.path] += 1
+    observer.on_call_finished(
+        method.path, Code.OK, host.loop.time() - now_s, call_head.context.client_address
+    )
     return True

@@ -23,21 +23,21 @@ END_STREAM = 0x1
 ACK = 0x1
 END_HEADERS = 0x4
 PADDED = 0x8
-WITH_PRIORITY = 0x20
+PRIORITY_FLAG = 0x20
 
-HEADER_BYTES = 9
+FRAME_HEADER_BYTES = 9
 STREAM_ID_MASK = 0x7FFFFFFF
-LARGEST_WINDOW_BYTES = 2**31 - 1
+MAX_WINDOW_BYTES = 2**31 - 1
 DEFAULT_WINDOW_BYTES = 65_535
 DEFAULT_FRAME_BYTES = 16_384  # the largest payload unless SETTINGS_MAX_FRAME_SIZE says more
-LARGEST_FRAME_BYTES = 2**24 - 1
+MAX_FRAME_SIZE_LIMIT = 2**24 - 1
 
 # length (24 bits, as a byte and a short), type, flags, stream id
-HEAD = struct.Struct(">BHBBL")
+FRAME_HEADER = struct.Struct(">BHBBL")
 UINT32 = struct.Struct(">L")
-SETTING = struct.Struct(">HL")
+SETTING_ENTRY = struct.Struct(">HL")
 
-_pack = HEAD.pack
+_pack = FRAME_HEADER.pack
 
 
 class ErrorCode(IntEnum):
@@ -59,7 +59,7 @@ class ErrorCode(IntEnum):
     HTTP_1_1_REQUIRED = 0xD
 
 
-class ConnectionBroken(Exception):
+class H2ConnectionError(Exception):
     """An HTTP/2 connection error. The peer is sent GOAWAY with ``code`` and ``reason``."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
@@ -68,7 +68,7 @@ class ConnectionBroken(Exception):
         self.reason = reason
 
 
-class StreamBroken(Exception):
+class H2StreamError(Exception):
     """An HTTP/2 stream error. The stream is reset with ``code``, and other streams continue."""
 
     def __init__(self, stream_id: int, code: ErrorCode, reason: str) -> None:
@@ -78,47 +78,47 @@ class StreamBroken(Exception):
         self.reason = reason
 
 
-def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
+def encode_frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
     """Return an encoded frame. ``payload`` must not exceed the peer's maximum frame size."""
     length = len(payload)
     return _pack(length >> 16, length & 0xFFFF, kind, flags, stream_id) + payload
 
 
-def header_frames(
-    block: bytes, stream_id: int, most_bytes: int, *, end_stream: bool
+def encode_header_frames(
+    block: bytes, stream_id: int, max_frame_bytes: int, *, end_stream: bool
 ) -> Iterator[bytes]:
     """Yield a header block as one HEADERS frame and as many CONTINUATION frames as it needs.
 
     No other frame may be sent between them (RFC 9113 section 6.10).
     """
     kind, flags = HEADERS, END_STREAM if end_stream else 0
-    for start in range(0, len(block) or 1, most_bytes):
-        piece = block[start : start + most_bytes]
-        last = END_HEADERS if start + most_bytes >= len(block) else 0
-        yield frame(kind, flags | last, stream_id, piece)
+    for start in range(0, len(block) or 1, max_frame_bytes):
+        fragment = block[start : start + max_frame_bytes]
+        last = END_HEADERS if start + max_frame_bytes >= len(block) else 0
+        yield encode_frame(kind, flags | last, stream_id, fragment)
         kind, flags = CONTINUATION, 0
 
 
-def settings(values: Iterable[tuple[int, int]]) -> bytes:
+def encode_settings(values: Iterable[tuple[int, int]]) -> bytes:
     """Return a SETTINGS frame of (identifier, value) pairs."""
-    return frame(SETTINGS, 0, 0, b"".join(SETTING.pack(*pair) for pair in values))
+    return encode_frame(SETTINGS, 0, 0, b"".join(SETTING_ENTRY.pack(*pair) for pair in values))
 
 
-def window_update(stream_id: int, increment_bytes: int) -> bytes:
+def encode_window_update(stream_id: int, increment_bytes: int) -> bytes:
     """Return a WINDOW_UPDATE frame; stream 0 is the connection."""
-    return frame(WINDOW_UPDATE, 0, stream_id, UINT32.pack(increment_bytes))
+    return encode_frame(WINDOW_UPDATE, 0, stream_id, UINT32.pack(increment_bytes))
 
 
-def rst_stream(stream_id: int, code: int) -> bytes:
+def encode_rst_stream(stream_id: int, code: int) -> bytes:
     """Return an RST_STREAM frame."""
-    return frame(RST_STREAM, 0, stream_id, UINT32.pack(code))
+    return encode_frame(RST_STREAM, 0, stream_id, UINT32.pack(code))
 
 
-def goaway(last_stream_id: int, code: int, reason: bytes) -> bytes:
+def encode_goaway(last_stream_id: int, code: int, reason: bytes) -> bytes:
     """Return a GOAWAY frame with ``reason`` as its debug data."""
-    return frame(GOAWAY, 0, 0, UINT32.pack(last_stream_id) + UINT32.pack(code) + reason)
+    return encode_frame(GOAWAY, 0, 0, UINT32.pack(last_stream_id) + UINT32.pack(code) + reason)
 
 
-def ping(payload: bytes, *, acknowledges: bool) -> bytes:
+def encode_ping(payload: bytes, *, acknowledges: bool) -> bytes:
     """Return a PING frame; ``payload`` must be eight bytes long."""
-    return frame(PING, ACK if acknowledges else 0, 0, payload)
+    return encode_frame(PING, ACK if acknowledges else 0, 0, payload)

@@ -54,14 +54,14 @@ STATIC_TABLE: Final[tuple[tuple[bytes, bytes], ...]] = (
 # uses the same overhead for the size of a header list.
 ENTRY_OVERHEAD_BYTES: Final = 32
 
-Field = tuple[bytes, bytes]
+HeaderField = tuple[bytes, bytes]
 
 DEFAULT_TABLE_BYTES: Final = 4096  # RFC 9113 section 6.5.2
-DEFAULT_LIST_BYTES: Final = 65_536
+DEFAULT_HEADER_LIST_BYTES: Final = 65_536
 
 _FIRST_DYNAMIC: Final = len(STATIC_TABLE) + 1
 # Index 0 is invalid (RFC 7541 section 6.1) and is never looked up.
-_STATIC_ENTRIES: Final[tuple[Field, ...]] = ((b"", b""), *STATIC_TABLE)
+_STATIC_ENTRIES: Final[tuple[HeaderField, ...]] = ((b"", b""), *STATIC_TABLE)
 _STATIC_SIZES: Final = tuple(
     len(name) + len(value) + ENTRY_OVERHEAD_BYTES for name, value in _STATIC_ENTRIES
 )
@@ -107,13 +107,13 @@ class HeaderListTooLarge(Exception):
     ``size_bytes`` is the size as defined by RFC 9113 section 6.5.2, and ``max_bytes`` is the limit.
     """
 
-    def __init__(self, size_bytes: int, most_bytes: int) -> None:
-        super().__init__(f"the header list has {size_bytes} bytes, {most_bytes} are allowed")
+    def __init__(self, size_bytes: int, max_bytes: int) -> None:
+        super().__init__(f"the header list has {size_bytes} bytes, {max_bytes} are allowed")
         self.size_bytes = size_bytes
-        self.most_bytes = most_bytes
+        self.max_bytes = max_bytes
 
 
-def _integer(block: bytes, position: int, prefix_max: int) -> tuple[int, int]:
+def _decode_integer(block: bytes, position: int, prefix_max: int) -> tuple[int, int]:
     """Decode an integer whose prefix is all ones; return it and its end (RFC 7541 section 5.1)."""
     value = prefix_max
     for shift in range(0, 7 * _CONTINUATION_MAX_OCTETS, 7):
@@ -134,15 +134,15 @@ class HeaderDecoder:
         "_limit_bytes",
         "_list_max_bytes",
         "_sizes",
-        "_strings",
+        "_string_cache",
         "_table_bytes",
-        "known",
+        "block_cache",
     )
 
     def __init__(
         self,
         max_table_bytes: int = DEFAULT_TABLE_BYTES,
-        max_list_bytes: int = DEFAULT_LIST_BYTES,
+        max_list_bytes: int = DEFAULT_HEADER_LIST_BYTES,
     ) -> None:
         """Start with an empty dynamic table.
 
@@ -154,22 +154,22 @@ class HeaderDecoder:
         # The table grows beyond the default only after a size update (RFC 7541 section 4.2).
         self._capacity_bytes = min(max_table_bytes, DEFAULT_TABLE_BYTES)
         self._list_max_bytes = max_list_bytes
-        self._entries: list[Field] = list(_STATIC_ENTRIES)
+        self._entries: list[HeaderField] = list(_STATIC_ENTRIES)
         self._sizes: list[int] = list(_STATIC_SIZES)
         self._table_bytes = 0
-        self.known: dict[bytes, tuple[Field, ...]] = {}
-        self._strings: dict[bytes, bytes] = {}
+        self.block_cache: dict[bytes, tuple[HeaderField, ...]] = {}
+        self._string_cache: dict[bytes, bytes] = {}
 
-    def decode(self, block: bytes) -> tuple[Field, ...]:
+    def decode(self, block: bytes) -> tuple[HeaderField, ...]:
         """Return the (name, value) pairs of a complete header block, in the order sent.
 
         Blocks must be passed in the order of their arrival. Raises HeaderBlockError if the block is
         invalid; the decoder is unusable afterwards. Raises HeaderListTooLarge if the list exceeds
         its limit; the dynamic table is still updated, and fields beyond the limit are never stored.
         """
-        known = self.known.get(block)
-        if known is not None:
-            return known
+        cached = self.block_cache.get(block)
+        if cached is not None:
+            return cached
         try:
             return self._decode(block)
         except IndexError:
@@ -177,11 +177,11 @@ class HeaderDecoder:
         except huffman.HuffmanError as error:
             raise HeaderBlockError(str(error)) from None
 
-    def _decode(self, block: bytes) -> tuple[Field, ...]:
+    def _decode(self, block: bytes) -> tuple[HeaderField, ...]:
         entries = self._entries
         sizes = self._sizes
-        room_bytes = self._list_max_bytes
-        fields: list[Field] = []
+        available_bytes = self._list_max_bytes
+        fields: list[HeaderField] = []
         position = self._size_updates(block)
         unchanged = position == 0
         end = len(block)
@@ -191,25 +191,25 @@ class HeaderDecoder:
             if octet > 0x80:
                 index = octet & 0x7F
                 if index == 0x7F:
-                    index, position = _integer(block, position, 0x7F)
+                    index, position = _decode_integer(block, position, 0x7F)
                 field = entries[index]
-                room_bytes -= sizes[index]
+                available_bytes -= sizes[index]
             else:
                 field, position = self._literal(block, position, octet)
                 size_bytes = len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
-                room_bytes -= size_bytes
+                available_bytes -= size_bytes
                 if octet >= 0x40:
                     unchanged = False
                     self._insert(field, size_bytes)
-            if room_bytes >= 0:
+            if available_bytes >= 0:
                 fields.append(field)
-        if room_bytes < 0:
-            raise HeaderListTooLarge(self._list_max_bytes - room_bytes, self._list_max_bytes)
+        if available_bytes < 0:
+            raise HeaderListTooLarge(self._list_max_bytes - available_bytes, self._list_max_bytes)
         decoded = tuple(fields)
         if unchanged and end <= _BLOCK_MAX_BYTES and len(decoded) <= _BLOCK_MAX_FIELDS:
-            if len(self.known) >= _BLOCKS_MAX:
-                self.known.clear()
-            self.known[block] = decoded
+            if len(self.block_cache) >= _BLOCKS_MAX:
+                self.block_cache.clear()
+            self.block_cache[block] = decoded
         return decoded
 
     def _size_updates(self, block: bytes) -> int:
@@ -219,14 +219,14 @@ class HeaderDecoder:
             size_bytes = block[position] & 0x1F
             position += 1
             if size_bytes == 0x1F:
-                size_bytes, position = _integer(block, position, 0x1F)
+                size_bytes, position = _decode_integer(block, position, 0x1F)
             if size_bytes > self._limit_bytes:
                 raise HeaderBlockError("the dynamic table is made larger than allowed")
             self._capacity_bytes = size_bytes
             self._evict(size_bytes)
         return position
 
-    def _literal(self, block: bytes, position: int, octet: int) -> tuple[Field, int]:
+    def _literal(self, block: bytes, position: int, octet: int) -> tuple[HeaderField, int]:
         """Decode the literal field that ``octet`` starts; return it and its end (section 6.2)."""
         if octet >= 0x40:
             if octet == 0x80:
@@ -238,7 +238,7 @@ class HeaderDecoder:
             raise HeaderBlockError("a size update after a field")
         index = octet & prefix_max
         if index == prefix_max:
-            index, position = _integer(block, position, prefix_max)
+            index, position = _decode_integer(block, position, prefix_max)
         if index:
             name = self._entries[index][0]
         else:
@@ -252,7 +252,7 @@ class HeaderDecoder:
         position += 1
         length_bytes = octet & 0x7F
         if length_bytes == 0x7F:
-            length_bytes, position = _integer(block, position, 0x7F)
+            length_bytes, position = _decode_integer(block, position, 0x7F)
         end = position + length_bytes
         if end > len(block):
             raise HeaderBlockError("a string is longer than its block")
@@ -261,35 +261,35 @@ class HeaderDecoder:
             return text, end
         if not _STRING_MIN_BYTES <= length_bytes <= _STRING_MAX_BYTES:
             return huffman.decode(text), end
-        known = self._strings.get(text)
-        if known is None:
-            known = huffman.decode(text)
-            if len(self._strings) >= _STRINGS_MAX:
-                self._strings.clear()
-            self._strings[text] = known
-        return known, end
+        cached = self._string_cache.get(text)
+        if cached is None:
+            cached = huffman.decode(text)
+            if len(self._string_cache) >= _STRINGS_MAX:
+                self._string_cache.clear()
+            self._string_cache[text] = cached
+        return cached, end
 
-    def _insert(self, field: Field, size_bytes: int) -> None:
+    def _insert(self, field: HeaderField, size_bytes: int) -> None:
         """Make ``field`` the newest entry of the dynamic table (section 4.4)."""
-        if self.known:
-            self.known.clear()
-        room_bytes = self._capacity_bytes - size_bytes
-        if self._table_bytes > room_bytes:
-            self._evict(room_bytes)
-        if room_bytes >= 0:
+        if self.block_cache:
+            self.block_cache.clear()
+        available_bytes = self._capacity_bytes - size_bytes
+        if self._table_bytes > available_bytes:
+            self._evict(available_bytes)
+        if available_bytes >= 0:
             self._entries.insert(_FIRST_DYNAMIC, field)
             self._sizes.insert(_FIRST_DYNAMIC, size_bytes)
             self._table_bytes += size_bytes
 
-    def _evict(self, most_bytes: int) -> None:
+    def _evict(self, max_bytes: int) -> None:
         """Evict the oldest entries until the table has at most ``max_bytes`` (section 4.3)."""
-        self.known.clear()
-        while self._table_bytes > most_bytes and self._table_bytes:
+        self.block_cache.clear()
+        while self._table_bytes > max_bytes and self._table_bytes:
             self._entries.pop()
             self._table_bytes -= self._sizes.pop()
 
 
-def _encoded_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
+def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
     """Encode ``value`` with ``pattern`` in the first byte's high bits (RFC 7541 section 5.1)."""
     prefix_max = (1 << prefix_bits) - 1
     if value < prefix_max:
@@ -303,37 +303,37 @@ def _encoded_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
     return bytes(octets)
 
 
-def _encoded_string(text: bytes) -> bytes:
+def _encode_string(text: bytes) -> bytes:
     """Encode a string literal, with the Huffman code if that is shorter (section 5.2)."""
     length_bytes = huffman.encoded_length_bytes(text)
     if length_bytes < len(text):
-        return _encoded_integer(length_bytes, 7, 0x80) + huffman.encode(text)
-    return _encoded_integer(len(text), 7, 0) + text
+        return _encode_integer(length_bytes, 7, 0x80) + huffman.encode(text)
+    return _encode_integer(len(text), 7, 0) + text
 
 
-def _encoded_field(name: bytes, value: bytes) -> bytes:
+def _encode_field(name: bytes, value: bytes) -> bytes:
     """Encode one field: indexed (section 6.1) or a literal without indexing (section 6.2.2)."""
     indexed = _INDEXED.get((name, value))
     if indexed is not None:
         return indexed
     index = _NAME_INDICES.get(name)
-    start = b"\x00" + _encoded_string(name) if index is None else _encoded_integer(index, 4, 0)
-    return start + _encoded_string(value)
+    start = b"\x00" + _encode_string(name) if index is None else _encode_integer(index, 4, 0)
+    return start + _encode_string(value)
 
 
 class HeaderEncoder:
     """The HPACK encoder of one connection. It never uses the dynamic table. Not thread-safe."""
 
-    __slots__ = ("_capacity_bytes", "update_due")
+    __slots__ = ("_capacity_bytes", "is_size_update_due")
 
     # A block depends only on its header list, so all connections share the cache.
-    _known: Final[dict[tuple[tuple[bytes, bytes], ...], bytes]] = {}
+    _block_cache: Final[dict[tuple[tuple[bytes, bytes], ...], bytes]] = {}
 
     def __init__(self) -> None:
         self._capacity_bytes = DEFAULT_TABLE_BYTES
-        self.update_due = False  # see ``add_pending_size_update``
+        self.is_size_update_due = False  # see ``add_pending_size_update``
 
-    def peer_table_size(self, size_bytes: int) -> None:
+    def set_peer_table_size(self, size_bytes: int) -> None:
         """Apply the peer's SETTINGS_HEADER_TABLE_SIZE. Call this when acknowledging the setting.
 
         Although the dynamic table is never used, a lower limit must be confirmed with a size update
@@ -342,7 +342,7 @@ class HeaderEncoder:
         """
         if size_bytes < self._capacity_bytes:
             self._capacity_bytes = 0
-            self.update_due = True
+            self.is_size_update_due = True
 
     def encode(self, fields: Sequence[tuple[bytes, bytes]]) -> bytes:
         """Return the header block for ``fields``, preserving their order.
@@ -352,21 +352,21 @@ class HeaderEncoder:
         from a cache, which is fastest if the same tuple is passed.
         """
         key = fields if isinstance(fields, tuple) else tuple(fields)
-        block = self._known.get(key)
+        block = self._block_cache.get(key)
         if block is None:
-            block = b"".join([_encoded_field(name, value) for name, value in key])
+            block = b"".join([_encode_field(name, value) for name, value in key])
             if len(block) <= _LIST_MAX_BYTES:
-                if len(self._known) >= _LISTS_MAX:
-                    self._known.clear()
-                self._known[key] = block
-        return self.ready(block)
+                if len(self._block_cache) >= _LISTS_MAX:
+                    self._block_cache.clear()
+                self._block_cache[key] = block
+        return self.add_pending_size_update(block)
 
-    def ready(self, block: bytes) -> bytes:
+    def add_pending_size_update(self, block: bytes) -> bytes:
         """Return ``block``, preceded by a table size update if the peer is waiting for one.
 
         Use this for a block that another encoder produced, just before sending it.
         """
-        if self.update_due:
-            self.update_due = False
+        if self.is_size_update_due:
+            self.is_size_update_due = False
             return _FORGET_TABLE + block
         return block

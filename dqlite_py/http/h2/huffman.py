@@ -58,7 +58,7 @@ class _State(dict[int, "tuple[_State, bytes]"]):
     """A node of the Huffman tree. It maps an input byte to the next node and the decoded text."""
 
     __slots__ = ("children", "may_end")
-    remembered: ClassVar[int] = 0
+    cached_transitions: ClassVar[int] = 0
     root: ClassVar[_State]
     states: ClassVar[list[_State]] = []
 
@@ -80,16 +80,16 @@ class _State(dict[int, "tuple[_State, bytes]"]):
                 state = self.root
             else:
                 state = child
-        if _State.remembered >= _TRANSITIONS_MAX:
-            _State.remembered = 0
+        if _State.cached_transitions >= _TRANSITIONS_MAX:
+            _State.cached_transitions = 0
             for each in self.states:
                 each.clear()
-        _State.remembered += 1
+        _State.cached_transitions += 1
         self[octet] = state, text
         return state, text
 
 
-def _plant() -> _State:
+def _build_tree() -> _State:
     """Build the Huffman tree and return its root."""
     root = _State.root = _State(may_end=True)
     for symbol, code in _codes():
@@ -105,7 +105,7 @@ def _plant() -> _State:
     return root
 
 
-_ROOT: Final = _plant()
+_ROOT: Final = _build_tree()
 _BITS: Final = tuple(code for _, code in sorted(_codes()))
 _LENGTHS_BITS: Final = tuple(map(len, _BITS))
 

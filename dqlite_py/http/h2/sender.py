@@ -12,14 +12,14 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from dqlite_py.http.h2 import frames
-from dqlite_py.http.h2.frames import ConnectionBroken, ErrorCode, StreamBroken
+from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
 from dqlite_py.http.h2.request_head import RequestHead
-from dqlite_py.http.h2.settings import Guard, PingPolicy
+from dqlite_py.http.h2.settings import FrameRateLimiter, PingPolicy
 
-EXCUSED_PER_FRAME = 2  # credited to the flood limit for each DATA frame sent
+WINDOW_UPDATES_PER_DATA_FRAME = 2  # credited to the flood limit for each DATA frame sent
 
 
-class Stream:
+class H2Stream:
     """One HTTP/2 stream: a request and its response.
 
     The object exists from the request's HEADERS frame until both sides have ended the stream or
@@ -27,18 +27,18 @@ class Stream:
     """
 
     __slots__ = (
-        "began_s",
-        "call",
-        "ended_here",
-        "ended_there",
+        "handler",
         "head",
         "id",
-        "owed_bytes",
+        "local_ended",
         "queue",
         "queued_bytes",
         "receive_window",
         "received_bytes",
+        "remote_ended",
         "send_window",
+        "started_s",
+        "unacknowledged_bytes",
     )
 
     def __init__(
@@ -46,144 +46,144 @@ class Stream:
     ) -> None:
         self.id = stream_id
         self.head = head
-        self.began_s = now_s  # by the clock passed to ``H2Connection.receive``
+        self.started_s = now_s  # by the clock passed to ``H2Connection.receive``
         # The ``StreamHandler`` of this request. It is cleared when the stream ends, because it
         # refers back to the stream and the cycle would keep both alive.
-        self.call: Any = None
-        self.ended_here = False  # END_STREAM is sent or queued
-        self.ended_there = False  # END_STREAM has arrived
+        self.handler: Any = None
+        self.local_ended = False  # END_STREAM is sent or queued
+        self.remote_ended = False  # END_STREAM has arrived
         self.received_bytes = 0  # of the body, without padding
         self.receive_window = receive  # bytes that the peer may still send
-        self.owed_bytes = 0  # consumed, but not yet returned to the window
+        self.unacknowledged_bytes = 0  # consumed, but not yet returned to the window
         self.send_window = send  # bytes that we may still send; SETTINGS can make it negative
-        self.queue = _NOTHING  # chunks that wait for flow control or buffer space, in order
+        self.queue = _EMPTY_QUEUE  # chunks that wait for flow control or buffer space, in order
         self.queued_bytes = 0
 
-    def wait(self, piece: Piece) -> None:
+    def enqueue(self, chunk: QueuedChunk) -> None:
         """Append a chunk to the stream's send queue."""
-        if self.queue is _NOTHING:  # most streams never queue anything, and a deque is large
+        if self.queue is _EMPTY_QUEUE:  # most streams never queue anything, and a deque is large
             self.queue = deque()
-        self.queue.append(piece)
+        self.queue.append(chunk)
 
-    def check_length(self, *, ended: bool) -> None:
+    def check_content_length(self, *, ended: bool) -> None:
         """Raise H2StreamError if the body contradicts content-length (RFC 9113, 8.1.1)."""
         promised = self.head.content_length
         if promised is None:
             return
         if self.received_bytes > promised or (ended and self.received_bytes < promised):
-            raise StreamBroken(
+            raise H2StreamError(
                 self.id, ErrorCode.PROTOCOL_ERROR, "the body differs from content-length"
             )
 
 
-class Piece:
+class QueuedChunk:
     """An item in a stream's send queue: body data or a header block."""
 
-    __slots__ = ("block", "data", "end", "offset")
+    __slots__ = ("data", "ends_stream", "is_header_block", "offset")
 
     def __init__(self, data: bytes, *, end: bool, block: bool) -> None:
         self.data = data
         self.offset = 0  # the number of bytes already sent
-        self.end = end
-        self.block = block  # header blocks are exempt from flow control
+        self.ends_stream = end
+        self.is_header_block = block  # header blocks are exempt from flow control
 
 
-_NOTHING: Final[deque[Piece]] = deque(maxlen=0)
+_EMPTY_QUEUE: Final[deque[QueuedChunk]] = deque(maxlen=0)
 
 
-class Sender:
+class FrameSender:
     """The sending half of an HTTP/2 connection.
 
     ``is_writable`` is False while the transport is full.
     """
 
     __slots__ = (
-        "_idle_frames",
+        "_empty_frames",
         "_out",
         "_output_bytes",
         "_pings",
-        "_untaken",
-        "frame_bytes",
-        "held_bytes",
-        "initial_window",
-        "out_bytes",
-        "room",
-        "untaken_bytes",
-        "waiting",
-        "window",
+        "_unary_backlog",
+        "connection_window",
+        "encoded_bytes",
+        "initial_stream_window",
+        "is_writable",
+        "max_frame_bytes",
+        "queued_bytes",
+        "ready_streams",
+        "unary_backlog_bytes",
     )
 
-    def __init__(self, output_bytes: int, idle_frames: Guard, pings: PingPolicy) -> None:
+    def __init__(self, output_bytes: int, idle_frames: FrameRateLimiter, pings: PingPolicy) -> None:
         self._output_bytes = output_bytes
-        self._idle_frames = idle_frames
+        self._empty_frames = idle_frames
         self._pings = pings
         self._out: list[bytes] = []
-        self.out_bytes = 0
-        self.held_bytes = 0  # memory of queued chunks; each counts in full until it is sent
-        self.untaken_bytes = 0  # size of the unary responses that are partly or wholly queued
-        self._untaken: dict[Stream, int] = {}
-        self.waiting: OrderedDict[Stream, None] = OrderedDict()  # in round-robin order
-        self.window = frames.DEFAULT_WINDOW_BYTES
-        self.initial_window = frames.DEFAULT_WINDOW_BYTES
-        self.frame_bytes = frames.DEFAULT_FRAME_BYTES
-        self.room = True
+        self.encoded_bytes = 0
+        self.queued_bytes = 0  # memory of queued chunks; each counts in full until it is sent
+        self.unary_backlog_bytes = 0  # size of the unary responses that are partly or wholly queued
+        self._unary_backlog: dict[H2Stream, int] = {}
+        self.ready_streams: OrderedDict[H2Stream, None] = OrderedDict()  # in round-robin order
+        self.connection_window = frames.DEFAULT_WINDOW_BYTES
+        self.initial_stream_window = frames.DEFAULT_WINDOW_BYTES
+        self.max_frame_bytes = frames.DEFAULT_FRAME_BYTES
+        self.is_writable = True
 
-    def control(self, encoded: bytes) -> None:
+    def send_control_frame(self, encoded: bytes) -> None:
         """Append an encoded frame that is exempt from flow control to the output."""
         self._out.append(encoded)
-        self.out_bytes += len(encoded)
+        self.encoded_bytes += len(encoded)
 
-    def take(self) -> bytes:
+    def data_to_send(self) -> bytes:
         """Return and clear the encoded frames that must be written to the socket."""
         out = self._out
         if not out:
             return b""
         joined = out[0] if len(out) == 1 else b"".join(out)
         out.clear()
-        self.out_bytes = 0
+        self.encoded_bytes = 0
         return joined
 
-    def headers(self, stream: Stream, block: bytes, *, end: bool) -> None:
+    def send_headers(self, stream: H2Stream, block: bytes, *, end: bool) -> None:
         """Send a header block, after any data that the stream has queued."""
         if stream.queue:
-            stream.wait(Piece(block, end=end, block=True))
-            self.held_bytes += len(block)
+            stream.enqueue(QueuedChunk(block, end=end, block=True))
+            self.queued_bytes += len(block)
         else:
             self._emit_block(stream, block, end=end)
 
-    def data(self, stream: Stream, payload: bytes, *, end: bool) -> None:
+    def send_data(self, stream: H2Stream, payload: bytes, *, end: bool) -> None:
         """Send body bytes, or queue them while the window or the output buffer is full."""
         length = len(payload)
         if not length:
-            self._empty(stream, end=end)
+            self._send_empty_data(stream, end=end)
             return
         if (
             not stream.queue
-            and self.room
+            and self.is_writable
             and length <= stream.send_window
-            and length <= self.window
-            and length <= self.frame_bytes
-            and self.out_bytes < self._output_bytes
+            and length <= self.connection_window
+            and length <= self.max_frame_bytes
+            and self.encoded_bytes < self._output_bytes
         ):
             self._emit_data(stream, payload, end=end)
             return
-        stream.wait(Piece(payload, end=end, block=False))
+        stream.enqueue(QueuedChunk(payload, end=end, block=False))
         stream.queued_bytes += length
-        self.held_bytes += length
+        self.queued_bytes += length
         self._schedule(stream)
 
-    def whole(self, stream: Stream, head: bytes, payload: bytes, trailers: bytes) -> None:
+    def send_response(self, stream: H2Stream, head: bytes, payload: bytes, trailers: bytes) -> None:
         """Send a complete response: headers, body and trailers."""
         length = len(payload)
         if (
             not stream.queue
-            and self.room
+            and self.is_writable
             and length <= stream.send_window
-            and length <= self.window
-            and length <= self.frame_bytes
-            and self.out_bytes < self._output_bytes
+            and length <= self.connection_window
+            and length <= self.max_frame_bytes
+            and self.encoded_bytes < self._output_bytes
         ):
-            pack, stream_id = frames.HEAD.pack, stream.id
+            pack, stream_id = frames.FRAME_HEADER.pack, stream.id
             self._out += (
                 pack(0, len(head), frames.HEADERS, frames.END_HEADERS, stream_id),
                 head,
@@ -192,59 +192,60 @@ class Sender:
                 pack(0, len(trailers), frames.HEADERS, 0x5, stream_id),
                 trailers,
             )
-            self.out_bytes += 27 + len(head) + length + len(trailers)
+            self.encoded_bytes += 27 + len(head) + length + len(trailers)
             stream.send_window -= length
-            self.window -= length
-            self._pings.forgiven = True
-            idle = self._idle_frames
-            idle.left = min(idle.most, idle.left + EXCUSED_PER_FRAME)
+            self.connection_window -= length
+            self._pings.has_sent_data = True
+            idle = self._empty_frames
+            idle.tokens = min(idle.max_tokens, idle.tokens + WINDOW_UPDATES_PER_DATA_FRAME)
             return
-        self.in_pieces(stream, head, (payload,), trailers)
+        self.send_chunked_response(stream, head, (payload,), trailers)
 
-    def admits_whole(self, length: int) -> bool:
+    def reserve_single_frame(self, length: int) -> bool:
         """Reserve window for a one-frame body that the caller writes to the socket itself.
 
         Returns False, and reserves nothing, if the body does not fit or other output must go first.
         """
         admits = (
-            self.room
+            self.is_writable
             and not self._out
-            and length <= min(self.window, self.initial_window, self.frame_bytes)
+            and length
+            <= min(self.connection_window, self.initial_stream_window, self.max_frame_bytes)
         )
         if admits:
-            self.window -= length
-            self._pings.forgiven = True
-            idle = self._idle_frames
-            idle.left = min(idle.most, idle.left + EXCUSED_PER_FRAME)
+            self.connection_window -= length
+            self._pings.has_sent_data = True
+            idle = self._empty_frames
+            idle.tokens = min(idle.max_tokens, idle.tokens + WINDOW_UPDATES_PER_DATA_FRAME)
         return admits
 
-    def in_pieces(
-        self, stream: Stream, head: bytes, pieces: Iterable[bytes], trailers: bytes
+    def send_chunked_response(
+        self, stream: H2Stream, head: bytes, chunks: Iterable[bytes], trailers: bytes
     ) -> None:
         """Send a complete response whose body is a sequence of chunks, as flow control allows."""
-        self.headers(stream, head, end=False)
+        self.send_headers(stream, head, end=False)
         length = 0
-        for piece in pieces:
-            length += len(piece)
-            self.data(stream, piece, end=False)
-        self.headers(stream, trailers, end=True)
+        for chunk in chunks:
+            length += len(chunk)
+            self.send_data(stream, chunk, end=False)
+        self.send_headers(stream, trailers, end=True)
         if stream.queue:
-            self._untaken[stream] = length
-            self.untaken_bytes += length
+            self._unary_backlog[stream] = length
+            self.unary_backlog_bytes += length
 
-    def part(self, stream: Stream, pieces: Iterable[bytes]) -> None:
+    def send_body_part(self, stream: H2Stream, chunks: Iterable[bytes]) -> None:
         """Send a part of a lazily produced body. While queued, it counts as unary backlog."""
-        for piece in pieces:
-            self.data(stream, piece, end=False)
+        for chunk in chunks:
+            self.send_data(stream, chunk, end=False)
         if stream.queue:
-            self.untaken_bytes += stream.queued_bytes - self._untaken.get(stream, 0)
-            self._untaken[stream] = stream.queued_bytes
+            self.unary_backlog_bytes += stream.queued_bytes - self._unary_backlog.get(stream, 0)
+            self._unary_backlog[stream] = stream.queued_bytes
 
-    def pump(self) -> dict[int, Stream]:
+    def send_queued_data(self) -> dict[int, H2Stream]:
         """Send as much queued data as possible; return the streams that made progress, by id."""
-        served: dict[int, Stream] = {}
-        waiting = self.waiting
-        while waiting and self.can_pump:
+        served: dict[int, H2Stream] = {}
+        waiting = self.ready_streams
+        while waiting and self.can_send_queued_data:
             stream, _ = waiting.popitem(last=False)
             if self._serve(stream):
                 served[stream.id] = stream
@@ -253,109 +254,113 @@ class Sender:
         return served
 
     @property
-    def can_pump(self) -> bool:
+    def can_send_queued_data(self) -> bool:
         """Whether flow control and the output buffer allow sending some queued data."""
         return (
-            bool(self.waiting)
-            and self.room
-            and self.window > 0
-            and self.out_bytes < self._output_bytes
+            bool(self.ready_streams)
+            and self.is_writable
+            and self.connection_window > 0
+            and self.encoded_bytes < self._output_bytes
         )
 
-    def forget(self, stream: Stream) -> None:
+    def discard_stream(self, stream: H2Stream) -> None:
         """Discard the queued data of a stream that was reset, and stop scheduling it."""
-        self.held_bytes -= sum(len(piece.data) for piece in stream.queue)
-        self.untaken_bytes -= self._untaken.pop(stream, 0)
+        self.queued_bytes -= sum(len(chunk.data) for chunk in stream.queue)
+        self.unary_backlog_bytes -= self._unary_backlog.pop(stream, 0)
         stream.queue.clear()
         stream.queued_bytes = 0
-        self.waiting.pop(stream, None)
+        self.ready_streams.pop(stream, None)
 
-    def forget_all(self) -> None:
+    def discard_all(self) -> None:
         """Discard the queued data of all streams, because the connection has ended."""
-        self.held_bytes = self.untaken_bytes = 0
-        self._untaken.clear()
-        self.waiting.clear()
+        self.queued_bytes = self.unary_backlog_bytes = 0
+        self._unary_backlog.clear()
+        self.ready_streams.clear()
 
-    def widen(self, stream: Stream, increment: int) -> None:
+    def increase_window(self, stream: H2Stream, increment: int) -> None:
         """Apply a WINDOW_UPDATE to a stream's send window (RFC 9113 section 6.9.1)."""
         stream.send_window += increment
-        if stream.send_window > frames.LARGEST_WINDOW_BYTES:
-            raise StreamBroken(stream.id, ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
+        if stream.send_window > frames.MAX_WINDOW_BYTES:
+            raise H2StreamError(stream.id, ErrorCode.FLOW_CONTROL_ERROR, "the window is too large")
         if stream.queue:
             self._schedule(stream)
 
-    def resize_windows(self, initial_bytes: int, streams: Iterable[Stream]) -> None:
+    def resize_windows(self, initial_bytes: int, streams: Iterable[H2Stream]) -> None:
         """Adjust all streams' send windows to a new initial size (RFC 9113 section 6.9.2)."""
-        difference = initial_bytes - self.initial_window
+        difference = initial_bytes - self.initial_stream_window
         if not difference:
             return
-        self.initial_window = initial_bytes
+        self.initial_stream_window = initial_bytes
         for stream in streams:
-            if stream.send_window + difference > frames.LARGEST_WINDOW_BYTES:
-                raise ConnectionBroken(ErrorCode.FLOW_CONTROL_ERROR, "a window grew too large")
-            self.widen(stream, difference)
+            if stream.send_window + difference > frames.MAX_WINDOW_BYTES:
+                raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "a window grew too large")
+            self.increase_window(stream, difference)
 
-    def _empty(self, stream: Stream, *, end: bool) -> None:
+    def _send_empty_data(self, stream: H2Stream, *, end: bool) -> None:
         """Send an empty DATA frame to end a body, which needs no window (RFC 9113 section 6.9.1).
 
         The frame still waits while the window is negative, because the h2 library reports an
         overrun otherwise.
         """
         if stream.queue:
-            stream.queue[-1].end |= end
+            stream.queue[-1].ends_stream |= end
         elif stream.send_window < 0:
-            stream.wait(Piece(b"", end=end, block=False))
+            stream.enqueue(QueuedChunk(b"", end=end, block=False))
         elif end:
             self._emit_data(stream, b"", end=True)
 
-    def _schedule(self, stream: Stream) -> None:
+    def _schedule(self, stream: H2Stream) -> None:
         """Add the stream to the round robin.
 
         If its window is closed, ``increase_window`` does so later.
         """
         if stream.send_window > 0:
-            self.waiting.setdefault(stream)
+            self.ready_streams.setdefault(stream)
 
-    def _serve(self, stream: Stream) -> bool:
+    def _serve(self, stream: H2Stream) -> bool:
         """Send at most one DATA frame of a stream, and the header blocks before and after it."""
         sent = False
         while stream.queue:
-            piece = stream.queue[0]
-            if piece.block:
-                self.held_bytes -= len(piece.data)
+            chunk = stream.queue[0]
+            if chunk.is_header_block:
+                self.queued_bytes -= len(chunk.data)
                 stream.queue.popleft()
-                self._emit_block(stream, piece.data, end=piece.end)
+                self._emit_block(stream, chunk.data, end=chunk.ends_stream)
                 sent = True
                 continue
-            left = len(piece.data) - piece.offset
-            size = min(left, self.frame_bytes, self.window, stream.send_window)
+            left = len(chunk.data) - chunk.offset
+            size = min(left, self.max_frame_bytes, self.connection_window, stream.send_window)
             if sent or (size <= 0 < left):
                 break
-            part = piece.data[piece.offset : piece.offset + size]
-            piece.offset += size
+            part = chunk.data[chunk.offset : chunk.offset + size]
+            chunk.offset += size
             stream.queued_bytes -= size
-            whole = size == left
-            if whole:
-                self.held_bytes -= len(piece.data)
+            is_finished = size == left
+            if is_finished:
+                self.queued_bytes -= len(chunk.data)
                 stream.queue.popleft()
-            self._emit_data(stream, part, end=whole and piece.end)
+            self._emit_data(stream, part, end=is_finished and chunk.ends_stream)
             sent = True
         if not stream.queue:
-            self.untaken_bytes -= self._untaken.pop(stream, 0)
+            self.unary_backlog_bytes -= self._unary_backlog.pop(stream, 0)
         return sent
 
-    def _emit_block(self, stream: Stream, block: bytes, *, end: bool) -> None:
-        for encoded in frames.header_frames(block, stream.id, self.frame_bytes, end_stream=end):
-            self.control(encoded)
-        self._pings.forgiven = True
+    def _emit_block(self, stream: H2Stream, block: bytes, *, end: bool) -> None:
+        for encoded in frames.encode_header_frames(
+            block, stream.id, self.max_frame_bytes, end_stream=end
+        ):
+            self.send_control_frame(encoded)
+        self._pings.has_sent_data = True
 
-    def _emit_data(self, stream: Stream, payload: bytes, *, end: bool) -> None:
+    def _emit_data(self, stream: H2Stream, payload: bytes, *, end: bool) -> None:
         length, flags = len(payload), frames.END_STREAM if end else 0
-        head = frames.HEAD.pack(length >> 16, length & 0xFFFF, frames.DATA, flags, stream.id)
+        head = frames.FRAME_HEADER.pack(
+            length >> 16, length & 0xFFFF, frames.DATA, flags, stream.id
+        )
         self._out += (head, payload)
-        self.out_bytes += frames.HEADER_BYTES + length
+        self.encoded_bytes += frames.FRAME_HEADER_BYTES + length
         stream.send_window -= length
-        self.window -= length
-        self._pings.forgiven = True
-        idle = self._idle_frames
-        idle.left = min(idle.most, idle.left + EXCUSED_PER_FRAME)
+        self.connection_window -= length
+        self._pings.has_sent_data = True
+        idle = self._empty_frames
+        idle.tokens = min(idle.max_tokens, idle.tokens + WINDOW_UPDATES_PER_DATA_FRAME)

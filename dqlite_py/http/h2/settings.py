@@ -6,7 +6,7 @@ from collections.abc import Container, Iterator
 from dataclasses import field
 
 from dqlite_py.http.h2 import frames
-from dqlite_py.http.h2.frames import ConnectionBroken, ErrorCode, StreamBroken
+from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
 from dqlite_py.records import dataclass
 
 HEADER_TABLE_SIZE = 0x1
@@ -16,12 +16,12 @@ INITIAL_WINDOW_SIZE = 0x4
 MAX_FRAME_SIZE = 0x5
 MAX_HEADER_LIST_SIZE = 0x6
 
-STRAINED = 0.9  # of the burst; a peer with fewer tokens left is throttled
+DEPLETION_THRESHOLD = 0.9  # of the burst; a peer with fewer tokens left is throttled
 SMALL_HEAD_BYTES = 2_048  # smaller heads are bounded by the limit on streams alone
 
 
 @dataclass(frozen=True, slots=True)
-class Rate:
+class RateLimit:
     """A token bucket's parameters: ``burst`` events at once, and ``per_s`` events/s sustained."""
 
     burst: int
@@ -38,91 +38,105 @@ class H2Limits:
     max_concurrent_streams: int = 10_000
     stream_window_bytes: int = 256 * 1024
     connection_window_bytes: int = 1024 * 1024
-    header_list_bytes: int = 64 * 1024  # as defined by RFC 9113 section 6.5.2
-    header_block_bytes: int = 64 * 1024  # compressed
-    large_heads_bytes: int = 4 * 1024 * 1024  # total for the open requests
+    max_header_list_bytes: int = 64 * 1024  # as defined by RFC 9113 section 6.5.2
+    max_header_block_bytes: int = 64 * 1024  # compressed
+    max_large_heads_bytes: int = 4 * 1024 * 1024  # total for the open requests
     max_continuations: int = 16
-    output_bytes: int = 128 * 1024  # of encoded frames; further data stays queued
+    max_output_bytes: int = 128 * 1024  # of encoded frames; further data stays queued
     # Rapid resets make the server work on more requests than the limit on streams allows. The reset
     # of a stream that has been open for a second is free: at most 10,000 of those fit into a
     # second, which costs no more than ordinary requests, and they occur when thousands of calls
     # reach the same deadline.
-    resets: Rate = field(default_factory=lambda: Rate(burst=1_000, per_s=100.0))
-    old_stream_s: float = 1.0
-    idle_frames: Rate = field(default_factory=lambda: Rate(burst=10_000, per_s=2_000.0))
-    settings_frames: Rate = field(default_factory=lambda: Rate(burst=50, per_s=1.0))
-    ping_interval_s: float = 5.0  # as in etcd, clients that ping more often are disconnected
-    ping_interval_without_streams_s: float = 7_200.0
-    ping_strikes: int = 2
+    reset_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=1_000, per_s=100.0))
+    free_reset_age_s: float = 1.0
+    empty_frame_rate: RateLimit = field(
+        default_factory=lambda: RateLimit(burst=10_000, per_s=2_000.0)
+    )
+    settings_frame_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=50, per_s=1.0))
+    min_ping_interval_s: float = 5.0  # as in etcd, clients that ping more often are disconnected
+    min_idle_ping_interval_s: float = 7_200.0
+    max_ping_strikes: int = 2
 
-    def announced(self) -> bytes:
+    def encode_initial_settings(self) -> bytes:
         """Return the SETTINGS and WINDOW_UPDATE frames that the server sends first."""
-        own = frames.settings(
+        own = frames.encode_settings(
             (
                 (MAX_CONCURRENT_STREAMS, self.max_concurrent_streams),
                 (INITIAL_WINDOW_SIZE, self.stream_window_bytes),
-                (MAX_HEADER_LIST_SIZE, self.header_list_bytes),
+                (MAX_HEADER_LIST_SIZE, self.max_header_list_bytes),
             )
         )
         more_bytes = self.connection_window_bytes - frames.DEFAULT_WINDOW_BYTES
-        return own + frames.window_update(0, more_bytes) if more_bytes > 0 else own
+        return own + frames.encode_window_update(0, more_bytes) if more_bytes > 0 else own
 
 
-def parse(payload: bytes) -> Iterator[tuple[int, int]]:
+def parse_settings(payload: bytes) -> Iterator[tuple[int, int]]:
     """Validate a SETTINGS payload and yield its (identifier, value) pairs (RFC 9113 section 6.5.2).
 
     Raises H2ConnectionError for a value that is out of range. Unknown identifiers are yielded too.
     """
-    if len(payload) % frames.SETTING.size:
-        raise ConnectionBroken(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a broken length")
-    for identifier, value in frames.SETTING.iter_unpack(payload):
+    if len(payload) % frames.SETTING_ENTRY.size:
+        raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a broken length")
+    for identifier, value in frames.SETTING_ENTRY.iter_unpack(payload):
         if identifier == ENABLE_PUSH and value > 1:
-            raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, "ENABLE_PUSH is neither 0 nor 1")
-        if identifier == INITIAL_WINDOW_SIZE and value > frames.LARGEST_WINDOW_BYTES:
-            raise ConnectionBroken(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE too large")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "ENABLE_PUSH is neither 0 nor 1")
+        if identifier == INITIAL_WINDOW_SIZE and value > frames.MAX_WINDOW_BYTES:
+            raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE too large")
         if identifier == MAX_FRAME_SIZE and not (
-            frames.DEFAULT_FRAME_BYTES <= value <= frames.LARGEST_FRAME_BYTES
+            frames.DEFAULT_FRAME_BYTES <= value <= frames.MAX_FRAME_SIZE_LIMIT
         ):
-            raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, "MAX_FRAME_SIZE out of range")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "MAX_FRAME_SIZE out of range")
         yield identifier, value
 
 
-class Guard:
+class FrameRateLimiter:
     """A token bucket for one kind of frame. It adds itself to ``depleted`` when it runs low.
 
     Tokens are refilled only when the bucket is low, so well-behaved peers cause almost no work.
     """
 
-    __slots__ = ("_rate", "_since_s", "_strained", "_what", "left", "most", "strained_at")
+    __slots__ = (
+        "_depleted",
+        "_description",
+        "_rate",
+        "_since_s",
+        "depleted_below",
+        "max_tokens",
+        "tokens",
+    )
 
-    def __init__(self, rate: Rate, what: str, strained: set[Guard], now_s: float) -> None:
+    def __init__(
+        self, rate: RateLimit, description: str, depleted: set[FrameRateLimiter], now_s: float
+    ) -> None:
         self._rate = rate
-        self._what = what
-        self._strained = strained
+        self._description = description
+        self._depleted = depleted
         self._since_s = now_s
-        self.left = self.most = float(rate.burst)
-        self.strained_at = STRAINED * rate.burst
+        self.tokens = self.max_tokens = float(rate.burst)
+        self.depleted_below = DEPLETION_THRESHOLD * rate.burst
 
     def charge(self, now_s: float) -> None:
         """Take one token; raise H2ConnectionError (ENHANCE_YOUR_CALM) if none is left."""
-        self.left -= 1.0
-        if self.left < self.strained_at:
+        self.tokens -= 1.0
+        if self.tokens < self.depleted_below:
             self.check(now_s)
 
     def check(self, now_s: float) -> None:
         """Refill a low bucket. Mark it as depleted if it stays low, and raise if it is empty."""
-        if self.is_strained(now_s):
-            self._strained.add(self)
-            if self.left < 0.0:
-                raise ConnectionBroken(ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._what}")
+        if self.is_depleted(now_s):
+            self._depleted.add(self)
+            if self.tokens < 0.0:
+                raise H2ConnectionError(
+                    ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._description}"
+                )
 
-    def is_strained(self, now_s: float) -> bool:
+    def is_depleted(self, now_s: float) -> bool:
         """Refill the bucket for the elapsed time, and return whether it is still low."""
-        if self.left < self.strained_at:
+        if self.tokens < self.depleted_below:
             earned = max(0.0, now_s - self._since_s) * self._rate.per_s
-            self.left = min(self.most, self.left + earned)
+            self.tokens = min(self.max_tokens, self.tokens + earned)
             self._since_s = now_s
-        return self.left < self.strained_at
+        return self.tokens < self.depleted_below
 
 
 class PingPolicy:
@@ -132,41 +146,48 @@ class PingPolicy:
     strikes, so clients that measure the link during a transfer are not penalized.
     """
 
-    __slots__ = ("_interval_s", "_last_s", "_most", "_strikes", "_without_streams_s", "forgiven")
+    __slots__ = (
+        "_interval_s",
+        "_last_s",
+        "_max_strikes",
+        "_strikes",
+        "_without_streams_s",
+        "has_sent_data",
+    )
 
-    def __init__(self, interval_s: float, without_streams_s: float, most: int) -> None:
+    def __init__(self, interval_s: float, without_streams_s: float, max_strikes: int) -> None:
         self._interval_s = interval_s
         self._without_streams_s = without_streams_s
-        self._most = most
+        self._max_strikes = max_strikes
         self._last_s: float | None = None
         self._strikes = 0
-        self.forgiven = True  # since the last ping; set by ``FrameSender``
+        self.has_sent_data = True  # since the last ping; set by ``FrameSender``
 
-    def pinged(self, now_s: float, *, streams: bool) -> None:
+    def on_ping(self, now_s: float, *, streams: bool) -> None:
         """Count a ping; raise H2ConnectionError (ENHANCE_YOUR_CALM) after too many strikes."""
-        if self.forgiven:
-            self.forgiven = False
+        if self.has_sent_data:
+            self.has_sent_data = False
             self._strikes = 0
             self._last_s = now_s
             return
-        least_s = self._interval_s if streams else self._without_streams_s
-        if self._last_s is not None and now_s - self._last_s < least_s:
+        min_interval_s = self._interval_s if streams else self._without_streams_s
+        if self._last_s is not None and now_s - self._last_s < min_interval_s:
             self._strikes += 1
         self._last_s = now_s
-        if self._strikes > self._most:
-            raise ConnectionBroken(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
+        if self._strikes > self._max_strikes:
+            raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
 
-class LargeHeads:
+class LargeHeadBudget:
     """Limits the total size of the large request heads that a connection has open.
 
     Closed streams are removed lazily, when the limit is reached.
     """
 
-    __slots__ = ("_bytes", "_most_bytes", "_sizes")
+    __slots__ = ("_bytes", "_max_bytes", "_sizes")
 
-    def __init__(self, most_bytes: int) -> None:
-        self._most_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._bytes = 0
         self._sizes: dict[int, int] = {}  # by stream id
 
@@ -175,10 +196,10 @@ class LargeHeads:
 
         ``alive`` contains the ids of the streams that are still open.
         """
-        if self._bytes + size_bytes > self._most_bytes:
+        if self._bytes + size_bytes > self._max_bytes:
             self._sizes = {one: size for one, size in self._sizes.items() if one in alive}
             self._bytes = sum(self._sizes.values())
-        if self._bytes + size_bytes > self._most_bytes:
-            raise StreamBroken(stream_id, ErrorCode.REFUSED_STREAM, "too many large heads")
+        if self._bytes + size_bytes > self._max_bytes:
+            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "too many large heads")
         self._sizes[stream_id] = size_bytes
         self._bytes += size_bytes

@@ -8,29 +8,34 @@ from collections.abc import Sequence
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls import pem
-from dqlite_py.system.tls.contexts import TlsFiles, client_context, load_pair, why
+from dqlite_py.system.tls.contexts import (
+    TlsFiles,
+    client_context,
+    describe_tls_error,
+    load_key_pair,
+)
 
 PROBE_TIMEOUT_S = 5.0
-AUTHORITY_PATH = "/cacerts"
-AUTHORITY_MAX_BYTES = 1 << 20
-PROBE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+CA_BUNDLE_PATH = "/cacerts"
+MAX_CA_BUNDLE_BYTES = 1 << 20
+HTTP2_PROBE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 """The HTTP/2 preface and SETTINGS frame (RFC 9113 section 3.4), a probe for gRPC servers."""
 _FLIGHTS_MAX = 10  # more round trips than any handshake needs
 
 
-class NotTrusted(Exception):
+class UntrustedServer(Exception):
     """The TLS handshake with a server failed or its CA is unknown; the message says why."""
 
 
-def find_authority(files: TlsFiles) -> bytes:
+def find_ca_bundle(files: TlsFiles) -> bytes:
     """Return the PEM bundle with which clients can verify the certificate of ``files``.
 
     That is the CA file if it verifies the certificate, or else the certificate itself if it is
     self-signed. Otherwise the result is empty, and clients must get the CA elsewhere. A private key
     in the same file is omitted. Raises ValueError naming an unusable file.
     """
-    for path in (files.authorities, files.certificate):
-        if path and _vouches(bundle := _bundle(path), files):
+    for path in (files.ca_bundle, files.certificate):
+        if path and _verifies(bundle := _bundle(path), files):
             return bundle
     return b""
 
@@ -43,10 +48,10 @@ def read_pem(files: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]
     """
     certificate = key = None
     try:
-        authorities = _bundle(files.authorities) if files.authorities else None
+        authorities = _bundle(files.ca_bundle) if files.ca_bundle else None
         if files.certificate:
             scratch = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            certificate, key = load_pair(scratch, files.certificate, files.key)
+            certificate, key = load_key_pair(scratch, files.certificate, files.key)
     except ValueError as error:
         raise StartRefused(reason=f"TLS: {error}") from error
     return authorities, key, certificate
@@ -58,9 +63,9 @@ def _bundle(path: str) -> bytes:
     Joining servers compare the bundle's hash with the one in their token. A file that OpenSSL can
     read and that contains nothing else is therefore returned unchanged.
     """
-    found, content = pem.bare(pem.certificates(path)), pem.read(path)
-    clean = pem.joined(found)
-    if pem.blocks(content) == found and _count(content) == _count(clean):
+    blocks, content = pem.strip_trust_settings(pem.read_certificates(path)), pem.read_file(path)
+    clean = pem.join_blocks(blocks)
+    if pem.parse_blocks(content) == blocks and _count(content) == _count(clean):
         return content
     return clean
 
@@ -75,38 +80,38 @@ def _count(bundle: bytes) -> int:
     return scratch.cert_store_stats()["x509"]
 
 
-def _vouches(bundle: bytes, files: TlsFiles) -> bool:
-    dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    dialling.check_hostname = False
+def _verifies(bundle: bytes, files: TlsFiles) -> bool:
+    client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_side.check_hostname = False
     try:
-        dialling.load_verify_locations(cadata=bundle.decode("ascii"))
+        client_side.load_verify_locations(cadata=bundle.decode("ascii"))
     except ssl.SSLError:
         return False
-    return not _objection(files, dialling)
+    return not _handshake_error(files, client_side)
 
 
-def unfit_for(host: str, files: TlsFiles) -> str:
+def certificate_problem_for_host(host: str, files: TlsFiles) -> str:
     """Return why no client of ``host`` could accept the certificate of ``files``, or "".
 
     This checks the names, validity period and key usage, but not the issuer. Raises StartRefused
     naming an unusable file.
     """
-    dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    dialling.hostname_checks_common_name = False
-    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
+    client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_side.hostname_checks_common_name = False
+    client_side.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
     certificate = read_pem(files)[2]
     assert certificate is not None, "there is nothing to look at"
-    dialling.load_verify_locations(cadata=certificate.decode("ascii"))
-    return _objection(files, dialling, host)
+    client_side.load_verify_locations(cadata=certificate.decode("ascii"))
+    return _handshake_error(files, client_side, host)
 
 
-def _objection(files: TlsFiles, dialling: ssl.SSLContext, host: str | None = None) -> str:
+def _handshake_error(files: TlsFiles, client_side: ssl.SSLContext, host: str | None = None) -> str:
     """Run an in-memory handshake; return why the client rejects the certificate, or ""."""
-    listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    load_pair(listening, files.certificate, files.key)
+    server_side = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    load_key_pair(server_side, files.certificate, files.key)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = listening.wrap_bio(to_server, to_client, server_side=True)
-    client = dialling.wrap_bio(to_client, to_server, server_hostname=host)
+    server = server_side.wrap_bio(to_server, to_client, server_side=True)
+    client = client_side.wrap_bio(to_client, to_server, server_hostname=host)
     for _ in range(_FLIGHTS_MAX):
         for side in (client, server):
             try:
@@ -114,13 +119,13 @@ def _objection(files: TlsFiles, dialling: ssl.SSLContext, host: str | None = Non
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLError as error:
-                return why(error)
+                return describe_tls_error(error)
             if side is client:
                 return ""
     return "the handshake does not end"
 
 
-def context_trusting(bundle: str, shown: TlsFiles) -> ssl.SSLContext:
+def client_context_for_bundle(bundle: str, client_files: TlsFiles) -> ssl.SSLContext:
     """Return a gRPC client context that trusts the PEM ``bundle`` and presents ``client_files``.
 
     Raises StartRefused for an unusable key pair, and ssl.SSLError for an invalid bundle.
@@ -130,15 +135,15 @@ def context_trusting(bundle: str, shown: TlsFiles) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in `client_context`
     context.load_verify_locations(cadata=bundle)
     context.set_alpn_protocols(["h2"])
-    if shown.certificate:
+    if client_files.certificate:
         try:
-            load_pair(context, shown.certificate, shown.key)
+            load_key_pair(context, client_files.certificate, client_files.key)
         except ValueError as error:
             raise StartRefused(reason=f"TLS: {error}") from error
     return context
 
 
-def handshake(host: str, port: int, context: ssl.SSLContext) -> ssl.SSLSocket:
+def connect_tls(host: str, port: int, context: ssl.SSLContext) -> ssl.SSLSocket:
     """Connect, complete the TLS handshake and return the socket, which the caller closes. Blocks.
 
     Raises UntrustedServer if the handshake fails, and OSError if the server is unreachable.
@@ -148,13 +153,13 @@ def handshake(host: str, port: int, context: ssl.SSLContext) -> ssl.SSLSocket:
         return context.wrap_socket(raw, server_hostname=host)
     except ssl.SSLError as error:
         raw.close()
-        raise NotTrusted(why(error)) from error
+        raise UntrustedServer(describe_tls_error(error)) from error
     except BaseException:
         raw.close()
         raise
 
 
-def refused_by(server: ssl.SSLSocket, host: str) -> str:
+def probe_client_cert_over_http2(server: ssl.SSLSocket, host: str) -> str:
     """Return why a server rejects this client's certificate, or its absence; "" if it does not.
 
     Blocks.
@@ -166,16 +171,16 @@ def refused_by(server: ssl.SSLSocket, host: str) -> str:
     """
     server.settimeout(PROBE_TIMEOUT_S)
     try:
-        server.sendall(PROBE)
-        answer = server.recv(1)
+        server.sendall(HTTP2_PROBE)
+        response = server.recv(1)
     except ssl.SSLError as error:
-        return why(error)
+        return describe_tls_error(error)
     except OSError:
         return ""
-    return "" if answer else f"{host} hung up; it may be revoked, or its owner not allowed"
+    return "" if response else f"{host} hung up; it may be revoked, or its owner not allowed"
 
 
-def refused_silently(server: ssl.SSLSocket) -> str:
+def probe_client_cert_by_shutdown(server: ssl.SSLSocket) -> str:
     """Return why a non-HTTP server rejects this client's certificate, or "" if it does not. Blocks.
 
     The function half-closes the connection, and reads the TLS alert if there is one.
@@ -186,13 +191,13 @@ def refused_silently(server: ssl.SSLSocket) -> str:
         socket.socket.shutdown(server, socket.SHUT_WR)
         server.recv(1)
     except ssl.SSLError as error:
-        return why(error)
+        return describe_tls_error(error)
     except OSError:
         return ""
     return ""
 
 
-def fetch_authority(host: str, port: int, shown: TlsFiles) -> bytes:
+def fetch_ca_bundle(host: str, port: int, client_files: TlsFiles) -> bytes:
     """Download a server's CA bundle without verifying the server; the caller must verify it.
 
     Blocks.
@@ -201,25 +206,25 @@ def fetch_authority(host: str, port: int, shown: TlsFiles) -> bytes:
     """
     import http.client  # a member needs it only while joining
 
-    pair = TlsFiles(shown.certificate, shown.key)
+    pair = TlsFiles(client_files.certificate, client_files.key)
     context = client_context(pair, verify_server=False, alpn=["http/1.1"])
     connection = http.client.HTTPSConnection(host, port, timeout=PROBE_TIMEOUT_S, context=context)
     try:
-        connection.request("GET", AUTHORITY_PATH)
+        connection.request("GET", CA_BUNDLE_PATH)
         response = connection.getresponse()
-        bundle = response.read(AUTHORITY_MAX_BYTES)
+        bundle = response.read(MAX_CA_BUNDLE_BYTES)
     except ssl.SSLError as error:
-        raise NotTrusted(why(error)) from error
+        raise UntrustedServer(describe_tls_error(error)) from error
     except http.client.HTTPException as error:
-        raise NotTrusted(f"no answer to {AUTHORITY_PATH}: {error!r}") from error
+        raise UntrustedServer(f"no answer to {CA_BUNDLE_PATH}: {error!r}") from error
     finally:
         connection.close()
     if response.status != http.client.OK or not bundle:
-        raise NotTrusted(f"it does not say what its authority is (status {response.status})")
+        raise UntrustedServer(f"it does not say what its authority is (status {response.status})")
     return bundle
 
 
-def system_authorities() -> bytes:
+def system_ca_bundle() -> bytes:
     """Return the CA certificates that this machine trusts, as PEM."""
-    found: Sequence[bytes] = ssl.create_default_context().get_ca_certs(binary_form=True)
-    return "".join(map(ssl.DER_cert_to_PEM_cert, found)).encode()
+    certificates: Sequence[bytes] = ssl.create_default_context().get_ca_certs(binary_form=True)
+    return "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode()

@@ -22,15 +22,15 @@ from dqlite_py.errors import StartRefused
 from dqlite_py.records import dataclass
 from dqlite_py.system import open_files
 from dqlite_py.system.tls import der, pem
-from dqlite_py.system.tls.established import Anchor, EstablishedConnections, anchors_in
-from dqlite_py.system.tls.pem import stamp
+from dqlite_py.system.tls.established import EstablishedConnections, TrustAnchor, anchors_in
+from dqlite_py.system.tls.pem import file_stamps
 
 # --- describing and logging failed handshakes -----------------------------------------------------
 log = logging.getLogger(__name__)
 
-LINE_INTERVAL_S = 1.0
-HANDSHAKES_MAX = 256
-GIVES_WAY_S = 1.0  # at the limit, older handshakes stop counting against it
+LOG_INTERVAL_S = 1.0
+MAX_CONCURRENT_HANDSHAKES = 256
+SLOW_HANDSHAKE_S = 1.0  # at the limit, older handshakes stop counting against it
 
 # Descriptions of the OpenSSL error reasons that occur in practice.
 _REASONS = {
@@ -51,35 +51,35 @@ _REASONS = {
 }
 
 # The reasons with which a handshake fails if the other side does not use TLS.
-IN_THE_CLEAR = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING")
+PLAINTEXT_PEER_REASONS = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING")
 
 _MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
 _NAMES_COUNT = " (the names in its subjectAltName count, its common name does not)"
 
-TOO_MANY = "too many handshakes are under way"
-NOT_ALLOWED = "the certificate is not accepted: its owner is none of those allowed"
-REVOKED = "the certificate is not accepted: certificate revoked"
+TOO_MANY_HANDSHAKES_MESSAGE = "too many handshakes are under way"
+NOT_ALLOWED_MESSAGE = "the certificate is not accepted: its owner is none of those allowed"
+REVOKED_MESSAGE = "the certificate is not accepted: certificate revoked"
 
 
-class NotAllowedOwner(ssl.SSLError):
+class SubjectNotAllowed(ssl.SSLError):
     """The certificate has a trusted issuer, but its subject is not on the allowlist."""
 
     reason = ""  # OpenSSL's errors have this attribute
 
     def __init__(self) -> None:
-        super().__init__(1, NOT_ALLOWED)
+        super().__init__(1, NOT_ALLOWED_MESSAGE)
 
 
-class Revoked(ssl.SSLError):
+class CertificateRevoked(ssl.SSLError):
     """The other side's certificate is in a revocation list."""
 
     reason = ""
 
     def __init__(self) -> None:
-        super().__init__(1, REVOKED)
+        super().__init__(1, REVOKED_MESSAGE)
 
 
-def why(error: ssl.SSLError) -> str:
+def describe_tls_error(error: ssl.SSLError) -> str:
     """Return a one-line description of a TLS error that an operator can act on."""
     if isinstance(error, ssl.SSLCertVerificationError):
         hint = _NAMES_COUNT if error.verify_code in _MISMATCHES else ""
@@ -92,7 +92,7 @@ def why(error: ssl.SSLError) -> str:
     return reason.lower().replace("_", " ") or str(error)
 
 
-class Refusals:
+class HandshakeMonitor:
     """Limits the concurrent TLS handshakes of one port, and counts and logs the failed ones.
 
     It logs at most one line per second.
@@ -109,20 +109,20 @@ class Refusals:
         port: str,
         counted: Callable[[], None] | None = None,
         now_s: Callable[[], float] = time.monotonic,
-        handshakes_max: int = HANDSHAKES_MAX,
+        handshakes_max: int = MAX_CONCURRENT_HANDSHAKES,
     ) -> None:
         self._port = port
-        self._counted = counted
+        self._on_failure = counted
         self._now_s = now_s
         self._handshakes_max = handshakes_max
         self._next_line_s = float("-inf")
-        self._untold = 0
+        self._suppressed = 0
         # Start times. The event loop drops a handshake silently if the client disconnects or times
         # out, and leaves it in a reference cycle that may not be collected for hours.
-        self._under_way: WeakKeyDictionary[ssl.SSLObject, float] = WeakKeyDictionary()
-        self.total = 0
+        self._in_progress: WeakKeyDictionary[ssl.SSLObject, float] = WeakKeyDictionary()
+        self.failure_count = 0
 
-    def admits(self, handshake: ssl.SSLObject) -> bool:
+    def admit(self, handshake: ssl.SSLObject) -> bool:
         """Return whether a handshake may proceed. One beyond the limit is recorded as a failure.
 
         This is the peer port's only limit; on the client port, which also counts connections, it
@@ -130,50 +130,50 @@ class Refusals:
         cannot lock out others; the event loop's timeout ends them. Each holds a file descriptor
         until then, so handshakes are also rejected when descriptors run low.
         """
-        under_way = self._under_way
+        under_way = self._in_progress
         if handshake in under_way:
             return True
         if len(under_way) >= self._handshakes_max:
-            self._make_room()
-        if len(under_way) >= self._handshakes_max or open_files.are_scarce():
-            self.note(TOO_MANY)
+            self._forget_slow_handshakes()
+        if len(under_way) >= self._handshakes_max or open_files.is_near_limit():
+            self.record_failure(TOO_MANY_HANDSHAKES_MESSAGE)
             return False
         under_way[handshake] = self._now_s()
         return True
 
-    def over(self, handshake: ssl.SSLObject) -> None:
+    def on_handshake_done(self, handshake: ssl.SSLObject) -> None:
         """Stop counting a handshake that has succeeded or failed."""
-        self._under_way.pop(handshake, None)
+        self._in_progress.pop(handshake, None)
 
-    def _make_room(self) -> None:
-        oldest_s = self._now_s() - GIVES_WAY_S
-        for handshake, began_s in list(self._under_way.items()):
+    def _forget_slow_handshakes(self) -> None:
+        oldest_s = self._now_s() - SLOW_HANDSHAKE_S
+        for handshake, began_s in list(self._in_progress.items()):
             if began_s < oldest_s:
-                self.over(handshake)
+                self.on_handshake_done(handshake)
 
-    def note(self, reason: str) -> None:
+    def record_failure(self, reason: str) -> None:
         """Count a failed handshake, and log it unless a line was logged in the last second.
 
         Never raises.
         """
-        self.total += 1
-        if self._counted is not None:
-            self._counted()
+        self.failure_count += 1
+        if self._on_failure is not None:
+            self._on_failure()
         now_s = self._now_s()
         if now_s < self._next_line_s:
-            self._untold += 1
+            self._suppressed += 1
             return
         fields = {"port": self._port, "reason": reason}
-        if self._untold:
-            fields["more"] = str(self._untold)
-        self._untold = 0
-        self._next_line_s = now_s + LINE_INTERVAL_S
+        if self._suppressed:
+            fields["more"] = str(self._suppressed)
+        self._suppressed = 0
+        self._next_line_s = now_s + LOG_INTERVAL_S
         log.warning("TLS handshake refused", extra=fields)
 
 
 # --- restricting which certificates of a trusted CA are accepted ----------------------------------
 @dataclass(frozen=True, slots=True)
-class Allowed:
+class SubjectAllowlist:
     """The names of which a peer's certificate must have one.
 
     An empty list allows every certificate.
@@ -191,7 +191,7 @@ class Allowed:
     def __bool__(self) -> bool:
         return bool(self.common_names or self.hosts or self.refused_unit)
 
-    def admits(self, certificate: Mapping[str, Any]) -> bool:
+    def allows(self, certificate: Mapping[str, Any]) -> bool:
         """Return whether a certificate, in the format of ``getpeercert``, is on the allowlist."""
         subject = [attribute for part in certificate.get("subject", ()) for attribute in part]
         if self.refused_unit and ("organizationalUnitName", self.refused_unit) in subject:
@@ -202,10 +202,12 @@ class Allowed:
         if names and names[-1] in self.common_names:  # the last one counts, as in etcd
             return True
         alternatives = certificate.get("subjectAltName", ())
-        return any(_names(kind, name, host) for kind, name in alternatives for host in self.hosts)
+        return any(
+            _matches_host(kind, name, host) for kind, name in alternatives for host in self.hosts
+        )
 
 
-def _names(kind: str, name: str, host: str) -> bool:
+def _matches_host(kind: str, name: str, host: str) -> bool:
     """Return whether an alternative name matches ``host`` (RFC 6125 section 6.4, as in Go)."""
     if kind == "IP Address":
         try:
@@ -238,10 +240,12 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 _DER = 2  # _ssl.ENCODING_DER
 
 
-def read_lists(path: str) -> list[der.RevocationList]:
+def read_revocation_lists(path: str) -> list[der.RevocationList]:
     """Return the revocation lists in a file; raise ValueError if it has no valid one."""
     try:
-        return [der.read_revocation_list(one.der) for one in pem.choose(path, pem.REVOCATION_LIST)]
+        return [
+            der.read_revocation_list(one.der) for one in pem.read_blocks(path, pem.REVOCATION_LIST)
+        ]
     except ValueError as error:
         reason = str(error)
         raise ValueError(
@@ -249,7 +253,7 @@ def read_lists(path: str) -> list[der.RevocationList]:
         ) from error
 
 
-class Revocations:
+class RevokedSerials:
     """The revoked serial numbers in a CRL file, which is reloaded when it changes.
 
     As in etcd, only the serial numbers matter: a list that is past its next update, or that another
@@ -259,17 +263,17 @@ class Revocations:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._seen = stamp((path,))
+        self._seen = file_stamps((path,))
         self._serials = self._read()
 
     def _read(self) -> frozenset[int]:
-        return frozenset[int]().union(*(one.serials for one in read_lists(self._path)))
+        return frozenset[int]().union(*(one.serials for one in read_revocation_lists(self._path)))
 
-    def name(self, certificates: Iterable[bytes]) -> bool:
+    def is_any_revoked(self, certificates: Iterable[bytes]) -> bool:
         """Return whether any of these DER certificates is revoked in the current file."""
-        found = stamp((self._path,))
-        if found != self._seen:
-            self._seen = found
+        current = file_stamps((self._path,))
+        if current != self._seen:
+            self._seen = current
             try:
                 self._serials = self._read()
             except ValueError as error:
@@ -282,7 +286,7 @@ class Revocations:
         return any(der.serial_number(one) in self._serials for one in certificates)
 
 
-def shown(connection: ssl.SSLObject) -> list[bytes]:
+def peer_certificate_chain(connection: ssl.SSLObject) -> list[bytes]:
     """Return the certificates that the other side sent, in DER, with the leaf first."""
     if sys.version_info >= (3, 13):
         return connection.get_unverified_chain()
@@ -299,12 +303,12 @@ class TlsFiles:
 
     certificate: str = ""  # this side's, followed by its intermediates
     key: str = ""  # of ``certificate``, not encrypted
-    authorities: str = ""  # the trusted CAs; empty means the system's
-    revoked: str = ""
+    ca_bundle: str = ""  # the trusted CAs; empty means the system's
+    revocation_lists: str = ""
 
     def paths(self) -> tuple[str, ...]:
         """Return the paths that were given."""
-        every = (self.certificate, self.key, self.authorities, self.revoked)
+        every = (self.certificate, self.key, self.ca_bundle, self.revocation_lists)
         return tuple(path for path in every if path)
 
 
@@ -329,17 +333,17 @@ class TlsPolicy:
 
 
 _NOT_HTTP_TEXT = b"Client sent an HTTP request to an HTTPS server.\n"
-NOT_HTTP = (
+PLAIN_HTTP_RESPONSE = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n"
     b"content-length: %d\r\n\r\n%s" % (len(_NOT_HTTP_TEXT), _NOT_HTTP_TEXT)
 )
 """The response to plain HTTP on a TLS port, worded as in Go's server and therefore etcd."""
 
 DEFAULT_POLICY = TlsPolicy()
-ANYBODY = Allowed()
+ALLOW_ALL_SUBJECTS = SubjectAllowlist()
 
 
-class Responder(Protocol):
+class PlaintextResponder(Protocol):
     """A plaintext protocol of one request and one response, served on a TLS port instead of TLS."""
 
     prefix: bytes  # every request begins with it; no TLS record does
@@ -348,7 +352,7 @@ class Responder(Protocol):
         """Return the response, or None if the request is incomplete. Must bound the request."""
 
 
-class FollowingContext(ssl.SSLContext):
+class ReloadingTlsContext(ssl.SSLContext):
     """An SSLContext that reloads its files for the next connection whenever they have changed.
 
     asyncio, uvloop and http.client request one TLS object per connection from their context. This
@@ -360,7 +364,7 @@ class FollowingContext(ssl.SSLContext):
     timer.
     """
 
-    def __new__(cls, protocol: int, *_: Any) -> FollowingContext:
+    def __new__(cls, protocol: int, *_: Any) -> ReloadingTlsContext:
         """Create the outer context, which only delegates and has no certificate itself."""
         return super().__new__(cls, protocol)
 
@@ -369,43 +373,43 @@ class FollowingContext(ssl.SSLContext):
         del protocol
         self._paths = tuple(paths)
         self._build = build
-        self._seen = stamp(self._paths)
-        self._newest = build()
-        self._established = self._newest.established = EstablishedConnections()
-        self._established.trust(self._newest.anchors)
+        self._seen = file_stamps(self._paths)
+        self._current = build()
+        self._established = self._current.established = EstablishedConnections()
+        self._established.set_trust_anchors(self._current.anchors)
         # asyncio inspects these attributes of the outer context.
-        self.check_hostname = self._newest.check_hostname
-        self.verify_mode = self._newest.verify_mode
+        self.check_hostname = self._current.check_hostname
+        self.verify_mode = self._current.verify_mode
 
-    def newest(self) -> ssl.SSLContext:
+    def current_context(self) -> ssl.SSLContext:
         """Return a context for the current files, or the last good one if they are unusable."""
         # Taken before the files are read, so that a concurrent change is noticed next time.
-        found = stamp(self._paths)
-        if found != self._seen:
-            self._seen = found
+        current_stamp = file_stamps(self._paths)
+        if current_stamp != self._seen:
+            self._seen = current_stamp
             try:
-                self._newest = self._build()
+                self._current = self._build()
             except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
                 reason = error.strerror if isinstance(error, ssl.SSLError) else str(error)
                 log.error("changed TLS files are not used", extra={"reason": reason})
             else:
-                self._newest.established = self._established
+                self._current.established = self._established
                 log.info("changed TLS files are in use", extra={"files": ",".join(self._paths)})
-        return self._newest
+        return self._current
 
     def close_untrusted(self) -> None:
         """Close the connections whose CA is no longer in the files. Event loop only."""
-        self.newest()
-        self._established.trust(self._newest.anchors)
+        self.current_context()
+        self._established.set_trust_anchors(self._current.anchors)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Return the TLS object of one connection over memory buffers."""
         self.close_untrusted()
-        return self._newest.wrap_bio(*args, **kwargs)
+        return self._current.wrap_bio(*args, **kwargs)
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
         """Return the TLS object of one connection over a socket."""
-        return self.newest().wrap_socket(*args, **kwargs)
+        return self.current_context().wrap_socket(*args, **kwargs)
 
 
 def server_context(
@@ -414,10 +418,10 @@ def server_context(
     policy: TlsPolicy = DEFAULT_POLICY,
     verify_clients: bool,
     alpn: Sequence[str] = (),
-    refusals: Refusals | None = None,
-    allowed: Allowed = ANYBODY,
-    responder: Responder | None = None,
-) -> FollowingContext:
+    monitor: HandshakeMonitor | None = None,
+    allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS,
+    responder: PlaintextResponder | None = None,
+) -> ReloadingTlsContext:
     """Return the reloading TLS context of a server.
 
     With ``verify_clients``, a client must present a certificate that ``files.ca_bundle`` verifies,
@@ -427,11 +431,11 @@ def server_context(
     start with its prefix, which never reach the application. Raises StartRefused naming an unusable
     file.
     """
-    revocations = _revocations(files.revoked) if verify_clients else None
+    revocations = _revocations(files.revocation_lists) if verify_clients else None
 
     def build() -> _Context:
-        context = _ServingContext(ssl.PROTOCOL_TLS_SERVER)
-        context.refusals = refusals
+        context = _ServerContext(ssl.PROTOCOL_TLS_SERVER)
+        context.monitor = monitor
         context.responder = responder
         context.allowed = allowed
         context.revocations = revocations
@@ -440,15 +444,15 @@ def server_context(
         # certificate.
         context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
         context.num_tickets = 0
-        load_pair(context, files.certificate, files.key)
+        load_key_pair(context, files.certificate, files.key)
         if alpn:
             context.set_alpn_protocols(list(alpn))
         if verify_clients:
             context.verify_mode = ssl.CERT_REQUIRED
-            _load_authorities(context, files.authorities, ssl.Purpose.CLIENT_AUTH)
+            _load_authorities(context, files.ca_bundle, ssl.Purpose.CLIENT_AUTH)
         return context
 
-    return _following(ssl.PROTOCOL_TLS_SERVER, files, build)
+    return _reloading_context(ssl.PROTOCOL_TLS_SERVER, files, build)
 
 
 def client_context(
@@ -457,34 +461,34 @@ def client_context(
     policy: TlsPolicy = DEFAULT_POLICY,
     verify_server: bool = True,
     alpn: Sequence[str] = (),
-    allowed: Allowed = ANYBODY,
-) -> FollowingContext:
+    allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS,
+) -> ReloadingTlsContext:
     """Return the reloading TLS context of a client, which presents ``files.certificate`` if given.
 
     The server's certificate must be verified by ``files.ca_bundle`` or else the system's CAs, match
     the dialed host, and have an ``allowed`` subject. Without ``verify_server``, any certificate is
     accepted. Raises StartRefused naming an unusable file.
     """
-    revocations = _revocations(files.revoked) if verify_server else None
+    revocations = _revocations(files.revocation_lists) if verify_server else None
 
     def build() -> _Context:
-        context = _DiallingContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.allowed = allowed if verify_server else ANYBODY
+        context = _ClientContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.allowed = allowed if verify_server else ALLOW_ALL_SUBJECTS
         context.revocations = revocations
         policy.apply(context)
         context.hostname_checks_common_name = False
         if files.certificate:
-            load_pair(context, files.certificate, files.key)
+            load_key_pair(context, files.certificate, files.key)
         if alpn:
             context.set_alpn_protocols(list(alpn))
         if not verify_server:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
             return context
-        _load_authorities(context, files.authorities, ssl.Purpose.SERVER_AUTH)
+        _load_authorities(context, files.ca_bundle, ssl.Purpose.SERVER_AUTH)
         return context
 
-    return _following(ssl.PROTOCOL_TLS_CLIENT, files, build)
+    return _reloading_context(ssl.PROTOCOL_TLS_CLIENT, files, build)
 
 
 class _TrackedObject(ssl.SSLObject):
@@ -503,8 +507,10 @@ class _ReportingObject(_TrackedObject):
 
     incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
-    responder: Responder | None = None  # cleared once the first bytes do not match its prefix
-    failed = ""  # not the exception, whose traceback would keep this object alive
+    responder: PlaintextResponder | None = (
+        None  # cleared once the first bytes do not match its prefix
+    )
+    failure_reason = ""  # not the exception, whose traceback would keep this object alive
 
     def do_handshake(self) -> None:
         """Continue the handshake. A failure may be raised one call later than in the base class.
@@ -514,14 +520,14 @@ class _ReportingObject(_TrackedObject):
         disconnects, or the handshake times out.
         """
         context = self.context
-        refusals = context.refusals if isinstance(context, _ServingContext) else None
-        if self.failed:
-            if refusals is not None:
-                refusals.over(self)
-            raise ssl.SSLError(self.failed)
-        if refusals is not None and not refusals.admits(self):
-            raise ssl.SSLError(TOO_MANY)
-        if self.responder is not None and self._is_diverted(self.responder, refusals):
+        monitor = context.monitor if isinstance(context, _ServerContext) else None
+        if self.failure_reason:
+            if monitor is not None:
+                monitor.on_handshake_done(self)
+            raise ssl.SSLError(self.failure_reason)
+        if monitor is not None and not monitor.admit(self):
+            raise ssl.SSLError(TOO_MANY_HANDSHAKES_MESSAGE)
+        if self.responder is not None and self._is_diverted(self.responder, monitor):
             raise ssl.SSLWantReadError
         try:
             super().do_handshake()
@@ -529,29 +535,31 @@ class _ReportingObject(_TrackedObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            self.failed = why(error)
-            if refusals is not None:
-                refusals.note(self.failed)  # event loops do not report these errors
+            self.failure_reason = describe_tls_error(error)
+            if monitor is not None:
+                monitor.record_failure(
+                    self.failure_reason
+                )  # event loops do not report these errors
             if error.reason == "HTTP_REQUEST":
-                self.outgoing.write(NOT_HTTP)
+                self.outgoing.write(PLAIN_HTTP_RESPONSE)
             if self.outgoing.pending:
                 raise ssl.SSLWantReadError from error
-            if refusals is not None:
-                refusals.over(self)
+            if monitor is not None:
+                monitor.on_handshake_done(self)
             raise
-        if refusals is not None:
-            refusals.over(self)
+        if monitor is not None:
+            monitor.on_handshake_done(self)
 
-    def _is_diverted(self, responder: Responder, refusals: Refusals | None) -> bool:
+    def _is_diverted(self, responder: PlaintextResponder, monitor: HandshakeMonitor | None) -> bool:
         """Return whether the input so far belongs to the responder; respond if complete."""
         received = self.incoming.read()
         if not responder.prefix.startswith(received[: len(responder.prefix)]):
             self.responder = None
         elif (response := responder.respond(received)) is not None:
             self.outgoing.write(response)
-            self.failed = "the connection was used for a request without TLS"
-            if refusals is not None:
-                refusals.over(self)
+            self.failure_reason = "the connection was used for a request without TLS"
+            if monitor is not None:
+                monitor.on_handshake_done(self)
             return True
         self.incoming.write(received)
         return self.responder is not None
@@ -571,10 +579,12 @@ def _require_admitted(connection: ssl.SSLObject) -> None:
     context = connection.context
     assert isinstance(context, _Context)
     # If no certificate was requested, there is none to check.
-    if context.allowed and not context.allowed.admits(connection.getpeercert() or {}):
-        raise NotAllowedOwner
-    if context.revocations is not None and context.revocations.name(shown(connection)):
-        raise Revoked
+    if context.allowed and not context.allowed.allows(connection.getpeercert() or {}):
+        raise SubjectNotAllowed
+    if context.revocations is not None and context.revocations.is_any_revoked(
+        peer_certificate_chain(connection)
+    ):
+        raise CertificateRevoked
 
 
 class _CheckingObject(_TrackedObject):
@@ -589,24 +599,24 @@ class _CheckingObject(_TrackedObject):
 class _Context(ssl.SSLContext):
     """The inner context for one version of a ``ReloadingTlsContext``'s files."""
 
-    allowed: Allowed = ANYBODY
-    revocations: Revocations | None = None
-    anchors: frozenset[Anchor] = frozenset()  # empty unless a CA file verifies the other side
+    allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS
+    revocations: RevokedSerials | None = None
+    anchors: frozenset[TrustAnchor] = frozenset()  # empty unless a CA file verifies the other side
     established: EstablishedConnections
 
 
-class _DiallingContext(_Context):
+class _ClientContext(_Context):
     """The inner context of a client's ``ReloadingTlsContext``."""
 
     sslobject_class = _CheckingObject
 
 
-class _ServingContext(_Context):
+class _ServerContext(_Context):
     """The inner context of a server's ``ReloadingTlsContext``."""
 
     sslobject_class = _ReportingObject
-    refusals: Refusals | None = None
-    responder: Responder | None = None
+    monitor: HandshakeMonitor | None = None
+    responder: PlaintextResponder | None = None
 
     def wrap_bio(
         self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any
@@ -618,51 +628,58 @@ class _ServingContext(_Context):
         return made
 
 
-def _following(protocol: int, files: TlsFiles, build: Callable[[], _Context]) -> FollowingContext:
+def _reloading_context(
+    protocol: int, files: TlsFiles, build: Callable[[], _Context]
+) -> ReloadingTlsContext:
     # Revocation lists are reloaded separately, so that a damaged one cannot block a renewed key
     # pair.
-    paths = replace(files, revoked="").paths()
+    paths = replace(files, revocation_lists="").paths()
     try:
-        return FollowingContext(protocol, paths, build)
+        return ReloadingTlsContext(protocol, paths, build)
     except ssl.SSLError as error:
         raise StartRefused(reason=f"TLS: {error.strerror}") from error
     except (OSError, ValueError) as error:
         raise StartRefused(reason=f"TLS: {error}") from error
 
 
-def _revocations(path: str) -> Revocations | None:
+def _revocations(path: str) -> RevokedSerials | None:
     try:
-        return Revocations(path) if path else None
+        return RevokedSerials(path) if path else None
     except ValueError as error:
         raise StartRefused(reason=f"TLS: {error}") from error
 
 
-def load_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[bytes, bytes]:
+def load_key_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[bytes, bytes]:
     """Load a certificate and its key into ``context``; return the chain and the key as clean PEM.
 
     The file may list intermediates before the leaf; the returned chain has the leaf first. Raises
     ValueError with a line that names the file and the problem.
     """
-    given, private = pem.bare(pem.certificates(certificate)), pem.private_key(key)
+    given, private = (
+        pem.strip_trust_settings(pem.read_certificates(certificate)),
+        pem.read_private_key(key),
+    )
     try:
         return _load_chain(context, given, private)
     except ssl.SSLError as error:
         refusal = error
     with suppress(ssl.SSLError, ValueError):
-        return _load_chain(context, pem.from_the_owner(given), private)
+        return _load_chain(context, pem.sort_leaf_first(given), private)
     # ``self_signed.replace_files`` renames the key first, and may have been interrupted there.
     with suppress(ssl.SSLError, ValueError):
-        return _load_chain(context, pem.bare(pem.certificates(f"{certificate}.tmp")), private)
+        return _load_chain(
+            context, pem.strip_trust_settings(pem.read_certificates(f"{certificate}.tmp")), private
+        )
     raise ValueError(
-        f"{certificate} and {key} are not a certificate and its key ({why(refusal)})"
+        f"{certificate} and {key} are not a certificate and its key ({describe_tls_error(refusal)})"
     ) from refusal
 
 
 def _load_chain(
-    context: ssl.SSLContext, chain: list[pem.Block], key: pem.Block
+    context: ssl.SSLContext, chain: list[pem.PemBlock], key: pem.PemBlock
 ) -> tuple[bytes, bytes]:
-    certificate, private = pem.joined(chain), key.pem()
-    with pem.as_file(certificate + private) as path:
+    certificate, private = pem.join_blocks(chain), key.to_pem()
+    with pem.as_memory_path(certificate + private) as path:
         context.load_cert_chain(path)
     return certificate, private
 
@@ -673,9 +690,11 @@ def _load_authorities(context: _Context, path: str, purpose: ssl.Purpose) -> Non
     if not path:
         context.load_default_certs(purpose)
         return
-    with pem.as_file(pem.joined(pem.certificates(path))) as clean:
+    with pem.as_memory_path(pem.join_blocks(pem.read_certificates(path))) as clean:
         try:
             context.load_verify_locations(clean)
         except ssl.SSLError as error:
-            raise ValueError(f"{path} holds a damaged certificate ({why(error)})") from error
+            raise ValueError(
+                f"{path} holds a damaged certificate ({describe_tls_error(error)})"
+            ) from error
         context.anchors = anchors_in(clean)

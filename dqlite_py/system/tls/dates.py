@@ -11,19 +11,19 @@ from typing import NamedTuple
 from dqlite_py.errors import DiskFailed
 from dqlite_py.records import dataclass
 from dqlite_py.system.tls import der, pem
-from dqlite_py.system.tls.contexts import read_lists
-from dqlite_py.system.tls.pem import Stamp, stamp
+from dqlite_py.system.tls.contexts import read_revocation_lists
+from dqlite_py.system.tls.pem import FileStamps, file_stamps
 
 log = logging.getLogger(__name__)
 
 DAY_S = 86400
-WARN_BEFORE_S = 30 * DAY_S
-SHORT_LIFE_S = 14 * DAY_S  # certificates with such a short lifetime are renewed automatically
+EXPIRY_WARNING_S = 30 * DAY_S
+SHORT_LIFETIME_S = 14 * DAY_S  # certificates with such a short lifetime are renewed automatically
 
-SERVER, CLIENT, AUTHORITY, REVOCATIONS = "server", "client", "authority", "revocations"
+SERVER_CERT, CLIENT_CERT, CA_CERT, CRL = "server", "client", "authority", "revocations"
 
 
-class Watched(NamedTuple):
+class WatchedTlsFile(NamedTuple):
     """A TLS file to monitor. ``port`` is ``client`` or ``peer``; ``kind`` is the file's role."""
 
     port: str
@@ -32,114 +32,130 @@ class Watched(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Dated:
+class CertificateValidity:
     """The validity period of one certificate or revocation list that a server uses."""
 
     port: str
     kind: str  # SERVER_CERT if the port presents it, CLIENT_CERT if this server dials with it
     name: str  # the common name; for a revocation list, that of its issuer
     path: str
-    begins_s: int  # this and the next are Unix times
-    ends_s: int
-    names_no_host: bool = False
+    not_before_s: int  # this and the next are Unix times
+    not_after_s: int
+    lacks_alternative_names: bool = False
 
     def days_left(self, now_s: float) -> int:
         """Return the number of whole days until expiry; negative once it has passed."""
-        return int((self.ends_s - now_s) // DAY_S)
+        return int((self.not_after_s - now_s) // DAY_S)
 
-    def trouble(self, now_s: float) -> str:
+    def problem(self, now_s: float) -> str:
         """Return a short description of a current or upcoming problem, or "" if there is none."""
-        if self.kind == REVOCATIONS:
-            return "is past its next update" if now_s > self.ends_s else ""
-        if now_s > self.ends_s:
+        if self.kind == CRL:
+            return "is past its next update" if now_s > self.not_after_s else ""
+        if now_s > self.not_after_s:
             return "has ended"
-        if now_s < self.begins_s:
+        if now_s < self.not_before_s:
             return "is not valid yet; is the clock of this machine right?"
-        life_s = self.ends_s - self.begins_s
+        life_s = self.not_after_s - self.not_before_s
         # A short-lived certificate would otherwise always be within the warning period.
-        if self.ends_s - now_s < (WARN_BEFORE_S if life_s > SHORT_LIFE_S else life_s / 3):
+        if self.not_after_s - now_s < (
+            EXPIRY_WARNING_S if life_s > SHORT_LIFETIME_S else life_s / 3
+        ):
             days = self.days_left(now_s)
             return f"ends in {days} days" if days > 1 else "ends within two days"
-        if self.names_no_host:
+        if self.lacks_alternative_names:
             return "has no subjectAltName, so clients refuse it; its common name does not count"
         return ""
 
 
-class CertificateDates:
+class ExpiryMonitor:
     """Tracks the validity periods in a set of TLS files. ``wall_s`` returns Unix time."""
 
-    def __init__(self, files: Sequence[Watched], wall_s: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, files: Sequence[WatchedTlsFile], wall_s: Callable[[], float] = time.time
+    ) -> None:
         self.files = tuple(files)
         self._wall_s = wall_s
-        self._seen: dict[Watched, Stamp] = {}
-        self._found: dict[Watched, list[Dated]] = {}
-        self._told_s: dict[Dated, float] = {}
+        self._seen: dict[WatchedTlsFile, FileStamps] = {}
+        self._validities: dict[WatchedTlsFile, list[CertificateValidity]] = {}
+        self._logged_s: dict[CertificateValidity, float] = {}
 
-    def found(self) -> list[Dated]:
+    def validities(self) -> list[CertificateValidity]:
         """Return the validity periods in all files, rereading those that changed. Never raises.
 
         Of several certificates with one name in a file, the one that expires last is returned. An
         unreadable file keeps its previous result.
         """
         for file in self.files:
-            now = stamp((file.path,))
+            now = file_stamps((file.path,))
             if now == self._seen.get(file):
                 continue
             self._seen[file] = now
             try:
-                self._found[file] = _read(file)
+                self._validities[file] = _read(file)
             except ValueError as error:
                 log.warning("the dates of a file are not known", extra={"reason": str(error)})
-        return [one for file in self.files for one in self._found.get(file, ())]
+        return [one for file in self.files for one in self._validities.get(file, ())]
 
-    def troubles(self) -> list[tuple[Dated, str]]:
+    def problems(self) -> list[tuple[CertificateValidity, str]]:
         """Return the certificates and revocation lists that have a problem, and describe it."""
         now_s = self._wall_s()
-        every = {(one.path, one.name): (one, one.trouble(now_s)) for one in self.found()}
-        return [(one, trouble) for one, trouble in every.values() if trouble]
+        every = {(one.path, one.name): (one, one.problem(now_s)) for one in self.validities()}
+        return [(one, problem) for one, problem in every.values() if problem]
 
-    def warn(self) -> None:
+    def log_problems(self) -> None:
         """Log a warning for each problem, at most once a day."""
         now_s = self._wall_s()
-        troubles = self.troubles()
+        problems = self.problems()
         recently = {
-            one: told_s for one, told_s in self._told_s.items() if 0 <= now_s - told_s < DAY_S
+            validity: logged_s
+            for validity, logged_s in self._logged_s.items()
+            if 0 <= now_s - logged_s < DAY_S
         }
-        for one, trouble in troubles:
-            if one not in recently:
-                what = "revocation list" if one.kind == REVOCATIONS else "certificate"
-                fields = {"file": one.path, "subject": one.name, "reason": f"it {trouble}"}
+        for validity, problem in problems:
+            if validity not in recently:
+                what = "revocation list" if validity.kind == CRL else "certificate"
+                fields = {
+                    "file": validity.path,
+                    "subject": validity.name,
+                    "reason": f"it {problem}",
+                }
                 log.warning("a %s needs attention", what, extra=fields)
-        self._told_s = {one: recently.get(one, now_s) for one, _ in troubles}
+        self._logged_s = {validity: recently.get(validity, now_s) for validity, _ in problems}
 
 
-def _read(file: Watched) -> list[Dated]:
+def _read(file: WatchedTlsFile) -> list[CertificateValidity]:
     """Return the validity periods in a file; raise ValueError if it cannot be read."""
     port, kind, path = file
-    found: list[Dated] = []
-    if kind == REVOCATIONS:
-        found += [
-            Dated(port, kind, one.issuer, path, 0, one.next_update_s)
-            for one in read_lists(path)
+    validities: list[CertificateValidity] = []
+    if kind == CRL:
+        validities += [
+            CertificateValidity(port, kind, one.issuer, path, 0, one.next_update_s)
+            for one in read_revocation_lists(path)
             if one.next_update_s is not None
         ]
     else:
-        blocks = pem.certificates(path)
-        for number, block in enumerate(pem.from_the_owner(blocks) if kind == SERVER else blocks):
+        blocks = pem.read_certificates(path)
+        for number, block in enumerate(
+            pem.sort_leaf_first(blocks) if kind == SERVER_CERT else blocks
+        ):
             read = der.read_certificate(block.der)
-            hostless = kind == SERVER and number == 0 and not read.has_alternative_names
-            found.append(Dated(port, kind, read.name, path, read.begins_s, read.ends_s, hostless))
-    found.sort(key=lambda one: one.ends_s)
-    return list({one.name: one for one in found}.values())
+            hostless = kind == SERVER_CERT and number == 0 and not read.has_alternative_names
+            validities.append(
+                CertificateValidity(
+                    port, kind, read.name, path, read.not_before_s, read.not_after_s, hostless
+                )
+            )
+    validities.sort(key=lambda one: one.not_after_s)
+    return list({one.name: one for one in validities}.values())
 
 
 # --- renewal --------------------------------------------------------------------------------------
 
-LOOK_INTERVAL_S = 10.0
-RETRY_S = 3600.0  # renewal starts a month before expiry
+CHECK_INTERVAL_S = 10.0
+RENEWAL_RETRY_S = 3600.0  # renewal starts a month before expiry
 
 
-class Upkeep:
+class CertificateRenewer:
     """Renews the certificates that a server signed itself, and warns before the others expire.
 
     Args:
@@ -152,15 +168,15 @@ class Upkeep:
 
     def __init__(
         self,
-        dates: CertificateDates,
+        dates: ExpiryMonitor,
         own: Sequence[Callable[[], object]],
         authority: Callable[[], bytes],
         store: Callable[[bytes], None],
         periodic: Sequence[Callable[[], None]] = (),
     ) -> None:
         self._periodic = periodic
-        self.dates = dates
-        self._own = own
+        self.expiry_monitor = dates
+        self._renewals = own
         self._authority = authority
         self._store = store
         self._stored: bytes | None = None
@@ -171,26 +187,26 @@ class Upkeep:
         Returns at once without TLS files.
         """
         loop, retry_at_s = asyncio.get_running_loop(), 0.0
-        while self.dates.files:
-            self.dates.warn()
-            await asyncio.sleep(LOOK_INTERVAL_S)
+        while self.expiry_monitor.files:
+            self.expiry_monitor.log_problems()
+            await asyncio.sleep(CHECK_INTERVAL_S)
             for work in self._periodic:
                 work()
             if loop.time() < retry_at_s:
                 continue
             try:
                 # Writing may take long on a slow disk.
-                await asyncio.to_thread(self._tend)
+                await asyncio.to_thread(self._renew)
             except DiskFailed as error:
                 log.error("own certificates can not be renewed", extra={"reason": str(error)})
-                retry_at_s = loop.time() + RETRY_S
+                retry_at_s = loop.time() + RENEWAL_RETRY_S
 
-    def _tend(self) -> None:
-        for renew in self._own:
+    def _renew(self) -> None:
+        for renew in self._renewals:
             renew()
-        self.store_authority()
+        self.store_ca_bundle()
 
-    def store_authority(self) -> None:
+    def store_ca_bundle(self) -> None:
         """Store the client port's CA unless that is done already; raises DiskFailed."""
         bundle = self._authority()
         if bundle != self._stored:

@@ -24,23 +24,23 @@ _ALTERNATIVE_NAMES = bytes.fromhex("551d11")
 _ENCODINGS = {0x14: "latin-1", 0x1C: "utf-32-be", 0x1E: "utf-16-be"}  # others are UTF-8 or ASCII
 
 
-class Element(NamedTuple):
+class DerElement(NamedTuple):
     """One DER element: its tag, its content, and its complete encoding."""
 
     tag: int
     content: bytes
-    whole: bytes
+    encoded: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Certificate:
+class CertificateInfo:
     """The fields of a certificate. ``name`` is for display: normally the common name."""
 
     name: str
     subject: bytes
     issuer: bytes
-    begins_s: int  # this and the next are Unix times
-    ends_s: int
+    not_before_s: int  # this and the next are Unix times
+    not_after_s: int
     has_alternative_names: bool
 
 
@@ -53,12 +53,12 @@ class RevocationList:
     next_update_s: int | None  # Unix time; None if the list has no such field
 
 
-def elements(data: bytes) -> Iterator[Element]:
+def iter_elements(data: bytes) -> Iterator[DerElement]:
     """Yield the consecutive DER elements in ``data``; raise ValueError if it is malformed."""
     at = 0
     while at < len(data):
         start, end = _extent(data, at)
-        yield Element(data[at], data[start:end], data[at:end])
+        yield DerElement(data[at], data[start:end], data[at:end])
         at = end
 
 
@@ -77,27 +77,27 @@ def _extent(data: bytes, at: int) -> tuple[int, int]:
     return start, start + length
 
 
-def first(data: bytes) -> Element:
+def first_element(data: bytes) -> DerElement:
     """Return the first DER element in ``data``; raise ValueError if there is none."""
-    for element in elements(data):
+    for element in iter_elements(data):
         return element
     raise ValueError("an element is empty")
 
 
-def parts(data: bytes) -> list[Element]:
+def sequence_elements(data: bytes) -> list[DerElement]:
     """Return the elements of the SEQUENCE at the start of ``data``; raise ValueError otherwise."""
-    sequence = first(data)
+    sequence = first_element(data)
     if sequence.tag != SEQUENCE:
         raise ValueError("it is not what it is said to be")
-    return list(elements(sequence.content))
+    return list(iter_elements(sequence.content))
 
 
-def _signed(der: bytes) -> list[Element]:
+def _signed(der: bytes) -> list[DerElement]:
     """Return the fields of the signed ("TBS") part of a certificate or revocation list."""
-    return parts(first(first(der).content).whole)
+    return sequence_elements(first_element(first_element(der).content).encoded)
 
 
-def read_certificate(der: bytes) -> Certificate:
+def read_certificate(der: bytes) -> CertificateInfo:
     """Parse a DER certificate; raise ValueError if it is malformed."""
     fields = _signed(der)
     if fields and fields[0].tag == VERSION:
@@ -105,13 +105,13 @@ def read_certificate(der: bytes) -> Certificate:
     if len(fields) < 6:
         raise ValueError("it is no certificate")
     _serial, _algorithm, issuer, validity, subject, _key, *more = fields
-    begin, end = elements(validity.content)
-    return Certificate(
+    begin, end = iter_elements(validity.content)
+    return CertificateInfo(
         name=_name(subject),
-        subject=subject.whole,
-        issuer=issuer.whole,
-        begins_s=_unix_s(begin),
-        ends_s=_unix_s(end),
+        subject=subject.encoded,
+        issuer=issuer.encoded,
+        not_before_s=_unix_s(begin),
+        not_after_s=_unix_s(end),
         has_alternative_names=any(_has_alternative_names(one) for one in more),
     )
 
@@ -149,27 +149,28 @@ def serial_number(der: bytes) -> int:
     raise ValueError("it is no certificate")
 
 
-def _name(name: Element) -> str:
+def _name(name: DerElement) -> str:
     """Return the last common name, as Go's library does, or else the last attribute of any kind."""
-    found = {}
-    for relative in elements(name.content):
-        for attribute in elements(relative.content):
-            kind, value = elements(attribute.content)
+    names = {}
+    for relative in iter_elements(name.content):
+        for attribute in iter_elements(relative.content):
+            kind, value = iter_elements(attribute.content)
             encoding = _ENCODINGS.get(value.tag, "utf-8")
-            found[kind.content == _COMMON_NAME] = value.content.decode(encoding, "replace")
-    return found.get(True) or found.get(False) or "(no name)"
+            names[kind.content == _COMMON_NAME] = value.content.decode(encoding, "replace")
+    return names.get(True) or names.get(False) or "(no name)"
 
 
-def _unix_s(time: Element) -> int:
+def _unix_s(time: DerElement) -> int:
     text = time.content.decode("ascii", "replace")
     if time.tag == UTC_TIME:  # RFC 5280 4.1.2.5.1: two digits of the year, 1950 to 2049
         text = ("19" if text[:2] >= "50" else "20") + text
     return timegm(strptime(text, "%Y%m%d%H%M%SZ"))
 
 
-def _has_alternative_names(field: Element) -> bool:
+def _has_alternative_names(field: DerElement) -> bool:
     if field.tag != EXTENSIONS:
         return False
     return any(
-        first(extension.content).content == _ALTERNATIVE_NAMES for extension in parts(field.content)
+        first_element(extension.content).content == _ALTERNATIVE_NAMES
+        for extension in sequence_elements(field.content)
     )

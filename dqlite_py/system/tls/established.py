@@ -15,21 +15,23 @@ log = logging.getLogger(__name__)
 _DER: Final = 2  # _ssl.ENCODING_DER
 _SUBJECT: Final = 4  # position in a certificate's signed fields, not counting the version
 
-Anchor = tuple[bytes, bytes]
+TrustAnchor = tuple[bytes, bytes]
 """A CA's subject and public key. A renewed certificate of the same CA has the same anchor."""
 
 
-def anchor_of(certificate: bytes) -> Anchor:
+def anchor_of(certificate: bytes) -> TrustAnchor:
     """Return the anchor of a DER certificate; raise ValueError if it is malformed."""
-    signed = der.parts(der.parts(certificate)[0].whole)
-    fields = [field.whole for field in signed if field.tag != der.VERSION]
+    signed = der.sequence_elements(der.sequence_elements(certificate)[0].encoded)
+    fields = [field.encoded for field in signed if field.tag != der.VERSION]
     subject, key = fields[_SUBJECT : _SUBJECT + 2]
     return subject, key
 
 
-def anchors_in(path: str) -> frozenset[Anchor]:
+def anchors_in(path: str) -> frozenset[TrustAnchor]:
     """Return the anchors of the certificates in a file; raise ValueError if it has none."""
-    return frozenset(anchor_of(block.der) for block in pem.bare(pem.certificates(path)))
+    return frozenset(
+        anchor_of(block.der) for block in pem.strip_trust_settings(pem.read_certificates(path))
+    )
 
 
 class EstablishedConnections:
@@ -39,7 +41,7 @@ class EstablishedConnections:
     """
 
     def __init__(self) -> None:
-        self._trusted: frozenset[Anchor] = frozenset()
+        self._trusted: frozenset[TrustAnchor] = frozenset()
         self._transports: WeakKeyDictionary[object, asyncio.Transport] = WeakKeyDictionary()
 
     def add(self, protocol: object, transport: asyncio.Transport, tls: ssl.SSLObject) -> None:
@@ -50,7 +52,7 @@ class EstablishedConnections:
         else:
             transport.abort()
 
-    def trust(self, anchors: frozenset[Anchor]) -> None:
+    def set_trust_anchors(self, anchors: frozenset[TrustAnchor]) -> None:
         """Set the trusted CAs, and close the connections that none of them has signed."""
         removed, self._trusted = self._trusted - anchors, anchors
         if not removed:

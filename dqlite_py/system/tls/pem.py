@@ -17,7 +17,7 @@ from dqlite_py.records import dataclass
 from dqlite_py.system.memory_file import memory_file
 from dqlite_py.system.tls import der
 
-FILE_MAX_BYTES = 64 << 20  # revocation lists of public CAs reach about 10 MB
+MAX_FILE_BYTES = 64 << 20  # revocation lists of public CAs reach about 10 MB
 
 CERTIFICATE, KEY, REVOCATION_LIST = "certificate", "private key", "revocation list"
 _KINDS = {
@@ -38,7 +38,7 @@ _LINE_CHARACTERS = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class PemBlock:
     """One object of a PEM or DER file. ``label`` is the text after "BEGIN" in PEM."""
 
     label: str
@@ -50,7 +50,7 @@ class Block:
         """The block's type: CERTIFICATE, KEY, REVOCATION_LIST, or else its label in lower case."""
         return _KINDS.get(self.label, self.label.lower())
 
-    def pem(self) -> bytes:
+    def to_pem(self) -> bytes:
         """Return the block as PEM, formatted as OpenSSL writes it."""
         text = binascii.b2a_base64(self.der, newline=False)
         lines = (text[at : at + _LINE_CHARACTERS] for at in range(0, len(text), _LINE_CHARACTERS))
@@ -58,26 +58,26 @@ class Block:
         return b"-----BEGIN %s-----\n%s\n-----END %s-----\n" % (name, b"\n".join(lines), name)
 
 
-def read(path: str) -> bytes:
+def read_file(path: str) -> bytes:
     """Return the content of a file; raise ValueError with its name and the cause if that fails."""
     try:
         with open(path, "rb") as file:
-            content = file.read(FILE_MAX_BYTES + 1)
+            content = file.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror}") from error
-    if len(content) > FILE_MAX_BYTES:
-        raise ValueError(f"{path} is larger than {FILE_MAX_BYTES >> 20} MiB")
+    if len(content) > MAX_FILE_BYTES:
+        raise ValueError(f"{path} is larger than {MAX_FILE_BYTES >> 20} MiB")
     return content
 
 
-def blocks(content: bytes) -> list[Block]:
+def parse_blocks(content: bytes) -> list[PemBlock]:
     """Return all blocks of a PEM or DER file in order; raise ValueError if one is damaged."""
     # Removing NUL bytes turns the blocks of a UTF-16 file into ASCII. Text copied out of JSON has
     # escaped newlines, and a backslash cannot occur in base64.
     text = content.replace(b"\0", b"").replace(b"\\n", b"\n")
     if _BEGIN not in text:
-        return [Block(_label(content), content)] if content[:1] == b"\x30" else []
-    found: list[Block] = []
+        return [PemBlock(_label(content), content)] if content[:1] == b"\x30" else []
+    parsed: list[PemBlock] = []
     for match in _BLOCK.finditer(text):
         label, body = match[1].decode("ascii"), match[2]
         headers = _HEADERS.match(body)
@@ -88,22 +88,22 @@ def blocks(content: bytes) -> list[Block]:
         try:
             decoded = binascii.a2b_base64(b"".join(body.split()), strict_mode=True)
             if label in _KINDS and not encrypted:
-                der.first(decoded)
+                der.first_element(decoded)
         except ValueError as error:  # from base64 or from DER
-            raise ValueError(f"number {len(found) + 1} in it, {label}, is damaged") from error
-        found.append(Block(label, decoded, encrypted))
-    if len(found) != text.count(_BEGIN):
+            raise ValueError(f"number {len(parsed) + 1} in it, {label}, is damaged") from error
+        parsed.append(PemBlock(label, decoded, encrypted))
+    if len(parsed) != text.count(_BEGIN):
         raise ValueError("a block in it has no end: it was not copied as a whole")
-    return found
+    return parsed
 
 
 def _label(content: bytes) -> str:
     """Return the PEM label that fits a DER file; raise ValueError if it is not DER."""
-    whole = der.first(content)
-    inner = list(der.elements(whole.content))
+    whole = der.first_element(content)
+    inner = list(der.iter_elements(whole.content))
     tags = [one.tag for one in inner]
     if tags == [der.SEQUENCE, der.SEQUENCE, der.BIT_STRING]:
-        fields = [one.tag for one in der.elements(inner[0].content)]
+        fields = [one.tag for one in der.iter_elements(inner[0].content)]
         is_list = der.UTC_TIME in fields or der.GENERALIZED_TIME in fields
         return "X509 CRL" if is_list else "CERTIFICATE"
     if tags == [der.SEQUENCE, der.OCTET_STRING]:
@@ -117,26 +117,26 @@ def _label(content: bytes) -> str:
     return "PKCS7" if tags[:1] == [der.OID] else "PKCS12"
 
 
-def choose(path: str, kind: str) -> list[Block]:
+def read_blocks(path: str, kind: str) -> list[PemBlock]:
     """Return the blocks of ``kind`` in a file.
 
     If there is none, raises ValueError with one line that names the file and says what it contains
     instead.
     """
-    content = read(path)
+    content = read_file(path)
     try:
-        found = blocks(content)
+        all_blocks = parse_blocks(content)
     except ValueError as error:
         raise ValueError(f"{path} holds no usable {kind}: {error}") from error
-    chosen = [block for block in found if block.kind == kind]
+    chosen = [block for block in all_blocks if block.kind == kind]
     if not chosen:
-        raise ValueError(f"{path} holds no {kind}: {_instead(content, found)}")
+        raise ValueError(f"{path} holds no {kind}: {_describe_content(content, all_blocks)}")
     return chosen
 
 
-def _instead(content: bytes, found: list[Block]) -> str:
-    if found:
-        kinds = " and ".join(dict.fromkeys(block.kind for block in found))
+def _describe_content(content: bytes, blocks: list[PemBlock]) -> str:
+    if blocks:
+        kinds = " and ".join(dict.fromkeys(block.kind for block in blocks))
         hint = ""
         if kinds in ("pkcs7", "pkcs12"):
             command = "pkcs7 -print_certs" if kinds == "pkcs7" else "pkcs12 -nodes"
@@ -149,34 +149,34 @@ def _instead(content: bytes, found: list[Block]) -> str:
     return "it is neither PEM nor DER"
 
 
-def certificates(path: str) -> list[Block]:
+def read_certificates(path: str) -> list[PemBlock]:
     """Return the certificates in a file; raise ValueError naming the file if it has none."""
-    return choose(path, CERTIFICATE)
+    return read_blocks(path, CERTIFICATE)
 
 
-def private_key(path: str) -> Block:
+def read_private_key(path: str) -> PemBlock:
     """Return the first private key in a file; raise ValueError if missing or encrypted."""
-    key = choose(path, KEY)[0]
+    key = read_blocks(path, KEY)[0]
     if key.is_encrypted:
         raise ValueError(f"{path} is encrypted; a server needs a key without passphrase")
     return key
 
 
-def bare(found: list[Block]) -> list[Block]:
+def strip_trust_settings(blocks: list[PemBlock]) -> list[PemBlock]:
     """Return the certificates without the trust settings that OpenSSL may have appended."""
-    return [Block("CERTIFICATE", der.first(block.der).whole) for block in found]
+    return [PemBlock("CERTIFICATE", der.first_element(block.der).encoded) for block in blocks]
 
 
-def from_the_owner(found: list[Block]) -> list[Block]:
+def sort_leaf_first(blocks: list[PemBlock]) -> list[PemBlock]:
     """Sort a certificate chain: first the leaf, which signed none of the others, then each issuer.
 
     Raises ValueError if a block is not a certificate.
     """
-    left = [(der.read_certificate(block.der), block) for block in found]
+    left = [(der.read_certificate(block.der), block) for block in blocks]
     issuers = {one.issuer for one, _ in left if one.issuer != one.subject}
-    owner = next((pair for pair in left if pair[0].subject not in issuers), left[0])
+    leaf = next((pair for pair in left if pair[0].subject not in issuers), left[0])
     chain = []
-    following: tuple[der.Certificate, Block] | None = owner
+    following: tuple[der.CertificateInfo, PemBlock] | None = leaf
     while following is not None:
         left.remove(following)
         chain.append(following[1])
@@ -185,30 +185,38 @@ def from_the_owner(found: list[Block]) -> list[Block]:
     return chain + [block for _, block in left]
 
 
-def joined(found: list[Block]) -> bytes:
+def join_blocks(blocks: list[PemBlock]) -> bytes:
     """Return the blocks as the content of one PEM file."""
-    return b"".join(block.pem() for block in found)
+    return b"".join(block.to_pem() for block in blocks)
 
 
 @contextmanager
-def as_file(content: bytes) -> Iterator[str]:
+def as_memory_path(content: bytes) -> Iterator[str]:
     """Yield a path from which OpenSSL can read ``content`` without it being written to disk."""
     with memory_file(content) as file:
         yield f"/proc/self/fd/{file.fileno()}"
 
 
 # --- detecting changed files ----------------------------------------------------------------------
-Stamp = tuple[tuple[int, ...] | None, ...]
+FileStamps = tuple[tuple[int, ...] | None, ...]
 
 
-def stamp(paths: Iterable[str]) -> Stamp:
+def file_stamps(paths: Iterable[str]) -> FileStamps:
     """Return a fingerprint of each file's metadata to detect changes; None if it is missing."""
-    found: list[tuple[int, ...] | None] = []
+    stamps: list[tuple[int, ...] | None] = []
     for path in paths:
         try:
-            one = os.stat(path)
+            status = os.stat(path)
         except OSError:
-            found.append(None)
+            stamps.append(None)
         else:
-            found.append((one.st_mtime_ns, one.st_ctime_ns, one.st_size, one.st_ino, one.st_dev))
-    return tuple(found)
+            stamps.append(
+                (
+                    status.st_mtime_ns,
+                    status.st_ctime_ns,
+                    status.st_size,
+                    status.st_ino,
+                    status.st_dev,
+                )
+            )
+    return tuple(stamps)

@@ -28,8 +28,8 @@ CLOCK_UNSET_BEFORE = datetime(2025, 1, 1, tzinfo=UTC)
 ORGANISATION = "dqlite-py"
 
 
-def ensure_pair(
-    folder: str, name: str, hosts: Sequence[str], *, validity_years: int, now: datetime
+def ensure_key_pair(
+    directory: str, name: str, hosts: Sequence[str], *, validity_years: int, now: datetime
 ) -> tuple[str, str]:
     """Return the paths ``NAME.crt`` and ``NAME.key`` of a self-signed pair, creating it if needed.
 
@@ -38,15 +38,17 @@ def ensure_pair(
     are renamed, the key first; a running server reloads them. Raises OSError, and StartRefused for
     an invalid host name.
     """
-    certificate_path, key_path = f"{folder}/{name}.crt", f"{folder}/{name}.key"
-    if not _still_good(certificate_path, key_path, hosts, now):
-        os.makedirs(folder, mode=0o700, exist_ok=True)
-        certificate, key = make_pair(hosts, validity_years=validity_years, now=now)
+    certificate_path, key_path = f"{directory}/{name}.crt", f"{directory}/{name}.key"
+    if not _is_still_valid(certificate_path, key_path, hosts, now):
+        os.makedirs(directory, mode=0o700, exist_ok=True)
+        certificate, key = make_key_pair(hosts, validity_years=validity_years, now=now)
         replace_files({key_path: key, certificate_path: certificate})
     return certificate_path, key_path
 
 
-def make_pair(hosts: Sequence[str], *, validity_years: int, now: datetime) -> tuple[bytes, bytes]:
+def make_key_pair(
+    hosts: Sequence[str], *, validity_years: int, now: datetime
+) -> tuple[bytes, bytes]:
     """Return a new self-signed certificate for ``hosts`` and its key, both PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, ORGANISATION)])
@@ -94,7 +96,9 @@ def subject_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
     return names
 
 
-def _still_good(certificate_path: str, key_path: str, hosts: Sequence[str], now: datetime) -> bool:
+def _is_still_valid(
+    certificate_path: str, key_path: str, hosts: Sequence[str], now: datetime
+) -> bool:
     try:
         with open(certificate_path, "rb") as file:
             certificate = x509.load_pem_x509_certificate(file.read())
