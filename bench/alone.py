@@ -17,7 +17,7 @@ from typing import Final
 import apsw
 
 from bench.growth import KEYS_A_TXN, VALUE_BYTES, key
-from dqlite_py.kv import plain_rows, store
+from dqlite_py.kv import bulk_encoding, store
 
 ROUNDS: Final = 5
 TOGETHER: Final = 512
@@ -45,10 +45,10 @@ def pieces(connection: apsw.Connection) -> Iterator[int]:
     """Read the list in order, encoded as it leaves; yield the keys of each piece."""
     start = key(0)
     while True:
-        found = plain_rows.encode_range(
+        found = bulk_encoding.encode_range(
             *(connection, start, store.OPEN_RANGE_END, store.UNBOUNDED_ID),
             limit=TOGETHER,
-            max_bytes=plain_rows.MAX_KEY_VALUE_BYTES,
+            max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
         )
         assert found is not None
         if not found.key_count:
@@ -61,10 +61,10 @@ def history(connection: apsw.Connection) -> Iterator[int]:
     """Read every change in order, encoded for the checksum; yield how many each piece has."""
     start = 0
     while start < store.UNBOUNDED_ID:
-        found = plain_rows.encode_rows_for_hash(
+        found = bulk_encoding.encode_rows_for_hash(
             *(connection, start, store.UNBOUNDED_ID),
             limit=2 * TOGETHER,
-            max_bytes=plain_rows.MAX_KEY_VALUE_BYTES,
+            max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
         )
         assert found is not None
         yield found.row_count

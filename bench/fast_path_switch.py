@@ -18,16 +18,16 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 from dqlite_py import inserts
-from dqlite_py.api import rqlite
+from dqlite_py.api.sql_http import handler
 from dqlite_py.auth.state import Caller
 from dqlite_py.cli.main import main
 from dqlite_py.client import session
 from dqlite_py.http.h1 import Http1Protocol
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.kv import compactor, plain_rows, ranges, service, store, validation
+from dqlite_py.kv import bulk_encoding, compactor, ranges, service, store, validation
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import kv_pb2, rpc_pb2
-from dqlite_py.sql.short import InlineQueryRunner
+from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.watch import history
 
 
@@ -88,11 +88,11 @@ PATCHES = {
     "merged-inserts": Patch(inserts, inserts.merge_inserts, iter),
     "point-reads": Patch(KvService, KvService.range, _unbatched_range),
     "compare-and-put": Patch(service, service.as_compare_and_put, _decline),
-    "bulk-range": Patch(plain_rows, plain_rows.encode_range, _decline),
-    "bulk-hash": Patch(plain_rows, plain_rows.encode_rows_for_hash, _decline),
-    "bulk-events": Patch(plain_rows, plain_rows.encode_watch_events, _decline),
+    "bulk-range": Patch(bulk_encoding, bulk_encoding.encode_range, _decline),
+    "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
+    "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
-    "single-write": Patch(rqlite, rqlite.write_one, _general_write),
+    "single-write": Patch(handler, handler.write_one, _general_write),
     "single-key": Patch(ranges, ranges.execute_range, _general_range),
     "key-value-encoding": Patch(history, history.encode_key_value, _encode_with_protobuf),
 }

@@ -26,7 +26,7 @@ from bench.failures import CannotMeasure
 from bench.kubernetes_day import Keyspace, checksums_in
 from bench.report import Result
 from bench.transfers import ENDING_BYTES, PROGRAM, STEP_S, watched_to_its_end
-from dqlite_py.backup import archive, encryption
+from dqlite_py.backup import encryption, snapshot_file
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.nodes.bucket import BUCKET, BucketServer, why_no_bucket
 from tests.kit.etcd_client import EtcdClient
@@ -230,9 +230,9 @@ def _encrypt_copy(bucket: BucketServer, scratch: Path) -> Path:
             target = outbox / f"{name}{encryption.ENCRYPTED_SUFFIX}"
             with closing(client.get_object(Bucket=BUCKET, Key=f"{PLAIN}/{name}")["Body"]) as body:
                 if name.endswith(
-                    archive.SNAPSHOT_SUFFIX
+                    snapshot_file.SNAPSHOT_SUFFIX
                 ):  # this also writes the snapshot's sidecar
-                    archive.store_chunks(
+                    snapshot_file.store_chunks(
                         str(target), body.iter_chunks(1 << 20), recipients=recipients
                     )
                 elif name.endswith(".changes"):

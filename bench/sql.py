@@ -41,10 +41,10 @@ import dqlite_py
 from bench import over_http
 from bench.report import cell, ratio_to_peer
 from bench.scenarios import FAILURES
-from dqlite_py.client import lines
-from dqlite_py.client.calls import GrpcTransport
+from dqlite_py.client import sockets
 from dqlite_py.client.connection import open_connection
-from dqlite_py.client.servers import FailoverClient
+from dqlite_py.client.failover import FailoverClient
+from dqlite_py.client.grpc_transport import GrpcTransport
 from dqlite_py.client.session import DriverSession
 from dqlite_py.client.settings import Settings
 from dqlite_py.http.h2 import frames
@@ -400,7 +400,7 @@ def median_us(
 class Replayed:
     """A line that answers from memory what was asked on it before: the rest is the driver's own."""
 
-    def __init__(self, line: lines.ClientSocket) -> None:
+    def __init__(self, line: sockets.ClientSocket) -> None:
         self._line = line
         self._answers: dict[bytes, bytes] = {}
         self._asked = self._stream_id = b""
@@ -442,7 +442,7 @@ def driver_alone(url: str) -> dict[str, float]:
 
     def opened_as(**how: Any) -> Any:
         settings = Settings.parse(url, consistency="local", **how)
-        dial = lines.blocking_dialer(lines.tls_context(settings))
+        dial = sockets.blocking_dialer(sockets.tls_context(settings))
 
         async def replaying(address: str, timeout_s: float, *, plain: bool = False) -> Any:
             dialled.append(Replayed(await dial(address, timeout_s, plain=plain)))

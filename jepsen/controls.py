@@ -58,12 +58,12 @@ def _stale_reads() -> None:
     def join(_: object, done: Callable[[None], object]) -> None:
         done(None)
 
-    _put(_class("dqlite_py.replica.read_index", "ReadBarrier"), join=join)
+    _put(_class("dqlite_py.replica.core.read_index", "ReadBarrier"), join=join)
 
 
 def _answer_before_commit() -> None:
-    pipeline = _class("dqlite_py.replica.pipeline", "Pipeline")
-    give = _class("dqlite_py.replica.pipeline", "give")
+    pipeline = _class("dqlite_py.replica.write.pipeline", "Pipeline")
+    give = _class("dqlite_py.replica.write.pipeline", "give")
     proposed = pipeline._on_proposed
 
     def eager(self: Any, number: int, taken: Any, outcome: Any, *more: Any) -> None:
@@ -132,7 +132,7 @@ def _lease_kept() -> None:
 
 
 def _double_apply() -> None:
-    router = _class("dqlite_py.replica.routing", "Router")
+    router = _class("dqlite_py.replica.write.routing", "Router")
     names = ("LeaderChanged", "ConnectionLost", "RequestTimeout")
     unknown = tuple(_class("dqlite_py.errors", name) for name in names)
     write = router.write
@@ -156,7 +156,7 @@ def _lock_for_everybody() -> None:
 
 
 def _late_revocation() -> None:
-    book = _class("dqlite_py.auth.book", "AuthBook")
+    book = _class("dqlite_py.auth.cache", "AuthBook")
     applied = book.on_applied
 
     def late(self: Any, version: bytes) -> None:
@@ -176,7 +176,7 @@ def _open_door() -> None:
 
 
 def _forgotten_keys() -> None:
-    keys: Any = importlib.import_module("dqlite_py.sql.keys")
+    keys: Any = importlib.import_module("dqlite_py.sql.idempotency")
     _put(keys, find=lambda *_: None, store=lambda *_, **__: None)
 
 
@@ -193,14 +193,14 @@ def _ignored_version() -> None:
 
 
 def _unguarded_reads() -> None:
-    _put(_class("dqlite_py.sql.changes", "Changes"), hold=lambda *_: True)
+    _put(_class("dqlite_py.sql.conflicts", "Changes"), hold=lambda *_: True)
 
 
 def _stale_refusals() -> None:
     async def unchecked(_: object, attempt: Callable[[], Any], **__: object) -> Any:
         return await attempt()
 
-    _put(_class("dqlite_py.replica.routing", "Router"), _recheck=unchecked)
+    _put(_class("dqlite_py.replica.write.routing", "Router"), _recheck=unchecked)
 
 
 def _stale_feeds() -> None:
@@ -211,7 +211,7 @@ def _stale_feeds() -> None:
 
 
 def _early_snapshot() -> None:
-    saving: Any = importlib.import_module("dqlite_py.backup.saving")
+    saving: Any = importlib.import_module("dqlite_py.backup.saver")
     origin = saving.Origin
 
     def boasting(product: str, cluster_id: int, index: int, *more: Any) -> Any:
@@ -247,16 +247,16 @@ def _archive_times() -> None:
     def now(self: Any, _entry: object) -> None:
         self._advance(time.time(), False)
 
-    _put(_class("dqlite_py.backup.coverage", "SegmentBuilder"), _advance_to_commit_of=now)
+    _put(_class("dqlite_py.backup.segment_builder", "SegmentBuilder"), _advance_to_commit_of=now)
 
 
 def _own_clock() -> None:
-    reading = _class("dqlite_py.replica.cluster_time", "Reading")
+    reading = _class("dqlite_py.replica.consensus.cluster_time", "Reading")
 
     def local(_: object) -> Any:
         return reading(time.time(), is_reliable=True, steps=0, problem="")
 
-    _put(_class("dqlite_py.replica.cluster_time", "ClusterTime"), read=local)
+    _put(_class("dqlite_py.replica.consensus.cluster_time", "ClusterTime"), read=local)
 
 
 def _former_timeline() -> None:
@@ -266,7 +266,7 @@ def _former_timeline() -> None:
     def index_or_end(reader: Any, *arguments: Any) -> Any:
         try:
             return index_at(reader, *arguments)
-        except _class("dqlite_py.backup.archive", "SnapshotRefused"):
+        except _class("dqlite_py.backup.snapshot_file", "SnapshotRefused"):
             return reader.timeline.last_index
 
     rewind: Any = importlib.import_module("dqlite_py.backup.rewind")

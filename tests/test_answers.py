@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.promise import Promise
 
 
 def test_the_callback_is_called_at_once_and_the_steps_run_when_asked() -> None:

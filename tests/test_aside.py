@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from dqlite_py.loop.aside import BoundedExecutor
+from dqlite_py.loop.executor import BoundedExecutor
 
 
 class Slow:

@@ -19,11 +19,11 @@ from dqlite_py.api.routes import (
     send_with_timeout,
 )
 from dqlite_py.backup.health import BackupHealth
-from dqlite_py.backup.saving import SnapshotSaver
+from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.pb import admin_pb2 as pb
 from dqlite_py.records import dataclass
 from dqlite_py.replica.replica import Replica
-from dqlite_py.system.tls.dates import CertificateValidity
+from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10

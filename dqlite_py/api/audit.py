@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.api.routes import Access, CallContext, MethodKind, Route, SendResponse
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import InvalidAuthToken, PermissionDenied, UserEmpty, UserNotFound
 from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
 from dqlite_py.errors import AuthenticationFailed, OutcomeUnknown

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from dqlite_py.api.error_codes import Code, grpc_status_of
 from dqlite_py.api.routes import (
     Access,
     CallContext,
@@ -18,7 +19,6 @@ from dqlite_py.api.routes import (
     as_message_list,
     make_route,
 )
-from dqlite_py.api.status import Code, grpc_status_of
 from dqlite_py.concurrency.elections import ElectionService
 from dqlite_py.concurrency.locks import KeyspaceClient, LockService, LockWaitQueue, WatchCallback
 from dqlite_py.errors import DqliteError

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgpack
 
+from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.routes import CallContext, RunAsCaller, SendResponse, send_with_timeout
-from dqlite_py.api.status import grpc_status_of
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.feed import HEARTBEAT_INTERVAL_S, ChangeFeeds, FeedEvent, FeedReader, NotKept

@@ -26,7 +26,7 @@ from dqlite_py.api.routes import (
     Route,
     SendResponse,
 )
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import PermissionCheck, cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision, AuthRefusal, UserEmpty
 from dqlite_py.auth.service import TOKEN_METADATA_KEYS, AuthService

@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from http import HTTPStatus
 from typing import Any, TypeVar
 
-from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.error_codes import Code
+from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.json_messages import JsonObjectSplitter, decode_utf8, from_json, to_json
 from dqlite_py.api.routes import CallContext, MethodKind, Route, as_message_list
-from dqlite_py.api.status import Code
 from dqlite_py.api.web import JSON_CONTENT_TYPE, Headers
-from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.errors import MalformedJson
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.grpc import timeout
@@ -30,7 +30,7 @@ from dqlite_py.http.web import (
     WebRequest,
     WebResponse,
 )
-from dqlite_py.loop.aside import BoundedExecutor
+from dqlite_py.loop.executor import BoundedExecutor
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.contract import ReplicaPort
 
 R = TypeVar("R", bound=Any)  # a response message with a header

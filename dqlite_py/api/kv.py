@@ -9,8 +9,8 @@ from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
 from dqlite_py.auth.state import ANONYMOUS_CALLER, Caller
 from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
-from dqlite_py.kv.encoded import EncodedRangeResponse
-from dqlite_py.loop.answers import Promise
+from dqlite_py.kv.range_encoding import EncodedRangeResponse
+from dqlite_py.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
 
 RangeResult = rpc.RangeResponse | ChunkedMessage | LazyMessage

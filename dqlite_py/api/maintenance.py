@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final, Protocol
 
+from dqlite_py.api.error_codes import STATUS_BY_ERROR
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import (
     Access,
@@ -15,7 +16,6 @@ from dqlite_py.api.routes import (
     make_route,
     send_with_timeout,
 )
-from dqlite_py.api.status import STATUS_BY_ERROR
 from dqlite_py.auth.state import ANONYMOUS_CALLER, Caller
 from dqlite_py.errors import (
     BadLeaderTransferee,

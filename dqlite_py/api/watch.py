@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 
+from dqlite_py.api.error_codes import STATUS_BY_ERROR, go_code_name
 from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
-from dqlite_py.api.status import STATUS_BY_ERROR, go_code_name
 from dqlite_py.auth.refusals import AuthRefusal
 from dqlite_py.auth.state import Caller
 from dqlite_py.pb import rpc_pb2 as rpc

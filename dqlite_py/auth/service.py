@@ -8,7 +8,7 @@ from typing import Any
 
 from dqlite_py import errors
 from dqlite_py.auth import tables
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.passwords import PasswordHasher
 from dqlite_py.auth.refusals import (
     AuthNotEnabled,

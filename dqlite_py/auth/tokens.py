@@ -16,10 +16,10 @@ from typing import Any, NamedTuple, Protocol
 
 from dqlite_py import errors
 from dqlite_py.auth import tables
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import InvalidAuthToken
 from dqlite_py.auth.state import Caller
-from dqlite_py.loop.askers import bypass_backpressure
+from dqlite_py.loop.client_context import bypass_backpressure
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.seams import Random
 

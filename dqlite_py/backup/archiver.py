@@ -10,12 +10,12 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from dqlite_py.backup import segments, storage
-from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.coverage import SegmentBuilder
 from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.inventory import BackupLister, Timeline, segment_end_ms
 from dqlite_py.backup.sampler import SAMPLE_INTERVAL_S, CommitSampler
+from dqlite_py.backup.segment_builder import SegmentBuilder
 from dqlite_py.backup.segments import ArchiveSegment, SegmentBatch, TimePeriod
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.standby import ArchiverStandby
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.crc32 import crc32

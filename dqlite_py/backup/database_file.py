@@ -10,11 +10,11 @@ from typing import Any, Final, TypeVar
 import apsw
 
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
-from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.costs import MAX_VALUE_BYTES, TOKEN_PATTERN, schema_text_bytes
-from dqlite_py.sqlite.guard import MAX_STATEMENT_BYTES, Authorizer
-from dqlite_py.sqlite.statements import SQLITE_ERROR, StatementError, StatementRunner
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
+from dqlite_py.sqlite.user.authorizer import MAX_STATEMENT_BYTES, Authorizer
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES, TOKEN_PATTERN, schema_text_bytes
+from dqlite_py.sqlite.user.statements import SQLITE_ERROR, StatementError, StatementRunner
 from dqlite_py.sqltext import statement_pattern
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ import asyncio
 import os
 from dataclasses import field
 
-from dqlite_py.backup import folder, storage
+from dqlite_py.backup import snapshot_names, storage
 from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.health import DestinationHealth
 from dqlite_py.backup.inventory import ListedSnapshot, Timeline, fork_marker_name
@@ -48,7 +48,8 @@ def newest_automatic_snapshot(timeline: Timeline, now_s: float) -> ListedSnapsho
     automatic = [
         snapshot
         for snapshot in timeline.snapshots
-        if snapshot.origin.trigger or snapshot.file.series.startswith(f"{folder.SCHEDULED_PREFIX}-")
+        if snapshot.origin.trigger
+        or snapshot.file.series.startswith(f"{snapshot_names.SCHEDULED_PREFIX}-")
     ]
     fresh = (snapshot for snapshot in automatic if not snapshot.origin.stale)
     return max(fresh, key=lambda snapshot: snapshot.recency_key(now_s), default=None)

@@ -13,17 +13,17 @@ from datetime import UTC, datetime
 from itertools import combinations
 from typing import NamedTuple
 
-from dqlite_py.backup import archive, folder, segments, storage
-from dqlite_py.backup.archive import (
+from dqlite_py.backup import segments, snapshot_file, snapshot_names, storage
+from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, KeyRequired
+from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
+from dqlite_py.backup.segments import ArchiveSegment, TimePeriod, to_ms
+from dqlite_py.backup.snapshot_file import (
     SnapshotFileReader,
     SnapshotOrigin,
     SnapshotRefused,
     SnapshotSummary,
 )
-from dqlite_py.backup.coverage import COMMIT_TIME_PRECISION_S
-from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, KeyRequired
-from dqlite_py.backup.folder import SnapshotName
-from dqlite_py.backup.segments import ArchiveSegment, TimePeriod, to_ms
+from dqlite_py.backup.snapshot_names import SnapshotName
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.records import dataclass
 
@@ -317,7 +317,7 @@ class BackupLister:
         return BackupInventory(self._location, _timelines(cache.values()), unreadable, other_files)
 
     def _snapshot(self, name: str, size_bytes: int) -> ListedSnapshot | UnreadableSnapshot | None:
-        file = folder.parse_name(self._location, name, size_bytes)
+        file = snapshot_names.parse_name(self._location, name, size_bytes)
         if file is None:
             return None
         try:
@@ -329,7 +329,7 @@ class BackupLister:
 
     def _describe(self, path: str) -> SnapshotSummary:
         try:
-            return archive.read_summary(path)
+            return snapshot_file.read_summary(path)
         except KeyRequired:
             if not self._identities:
                 raise

@@ -15,7 +15,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import PRIMARY_DATABASE
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 
 MANIFEST_FORMAT: Final = 1
 SIDECAR_FORMAT: Final = 1

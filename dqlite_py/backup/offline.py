@@ -17,10 +17,10 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final
 
-from dqlite_py.backup import archive, restore, rollback, s3, scratch
-from dqlite_py.backup.archive import SnapshotManifest, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup import restore, rollback, s3, scratch, snapshot_file
 from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
-from dqlite_py.backup.saving import database_sources
+from dqlite_py.backup.saver import database_sources
+from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cluster import ids
 from dqlite_py.cluster import reset as resets
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
@@ -40,9 +40,9 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.raft import HardState
-from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
-from dqlite_py.replica.export import ClusterCopy
+from dqlite_py.replica.copy.export import ClusterCopy
+from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Stream
 from dqlite_py.sql.machine import SqlMachine
@@ -211,7 +211,7 @@ async def _export(
         term=copy.term,
         open_transaction_index=copy.partial_transaction_index,
     )
-    return archive.write_snapshot(path, origin, database_sources(copy), recipients=recipients)
+    return snapshot_file.write_snapshot(path, origin, database_sources(copy), recipients=recipients)
 
 
 async def _replay_and_copy(replica: Replica, index: int) -> ClusterCopy:

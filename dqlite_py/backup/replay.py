@@ -9,16 +9,16 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 
-from dqlite_py.backup.archive import (
+from dqlite_py.backup.segments import ArchivedEntry
+from dqlite_py.backup.snapshot_file import (
     DatabaseSource,
     SnapshotFileReader,
     SnapshotOrigin,
     SnapshotRefused,
 )
-from dqlite_py.backup.segments import ArchivedEntry
 from dqlite_py.kv.commands import decode_kv_metadata
-from dqlite_py.replica import entries
-from dqlite_py.replica.entries import (
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.entries import (
     CreateDatabaseEntry,
     DropDatabaseEntry,
     FramesEntry,

@@ -18,27 +18,27 @@ from typing import TYPE_CHECKING, Final
 import apsw
 
 from dqlite_py.auth import tables
-from dqlite_py.backup.archive import (
+from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities
+from dqlite_py.backup.snapshot_file import (
     SavedDatabase,
     SnapshotFileReader,
     SnapshotRefused,
     ignore_progress,
 )
-from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities
-from dqlite_py.cluster import beginning as beginnings
-from dqlite_py.cluster.beginning import InitialState
+from dqlite_py.cluster import initial_state as beginnings
+from dqlite_py.cluster.initial_state import InitialState
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
-from dqlite_py.journal.sums_file import ChecksumFile
 from dqlite_py.kv import compaction, store
 from dqlite_py.records import dataclass
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import PRIMARY_DATABASE, DatabaseRecord
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, DatabaseRecord
 from dqlite_py.seams import Disk
-from dqlite_py.vfs.genesis import DATABASE_HEADER_BYTES, page_size_from_header
-from dqlite_py.vfs.sums import StreamingChecksums
+from dqlite_py.vfs.checksums import StreamingChecksums
+from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, page_size_from_header
 
 if TYPE_CHECKING:
     from dqlite_py.backup.targets import RecoveryTarget

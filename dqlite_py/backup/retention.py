@@ -11,11 +11,11 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from dqlite_py.backup import archive, folder, storage
-from dqlite_py.backup.archive import SnapshotRefused
+from dqlite_py.backup import snapshot_file, snapshot_names, storage
 from dqlite_py.backup.encryption import KeyRequired
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline, segment_end_ms
 from dqlite_py.backup.segments import ArchiveSegment, to_ms
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.records import dataclass
 
 SCHEDULE_TRIGGER: Final = "schedule"
@@ -102,7 +102,9 @@ def prune_automatic_backups(
     ``on_deleted`` is called with each path. Raises SnapshotRefused.
     """
     timeline = inventory.timeline(cluster_id)
-    series = {folder.series_prefix(folder.SCHEDULED_PREFIX, member) for member in members}
+    series = {
+        snapshot_names.series_prefix(snapshot_names.SCHEDULED_PREFIX, member) for member in members
+    }
     own = [s for s in timeline.snapshots if s.origin.trigger or s.file.series in series]
     to_delete = expired_snapshots(own, policy, now_s)
     # A snapshot that was saved by hand keeps its changes only until the schedule has moved on.
@@ -121,7 +123,7 @@ def _reason_to_keep_segments(inventory: BackupInventory) -> str:
     """Return why no segment may be deleted; empty unless a backup's manifest is unreadable."""
     for file, error in inventory.unreadable:
         is_automatic = file.series.startswith(
-            (f"{folder.SCHEDULED_PREFIX}-", f"{folder.BASE_PREFIX}-")
+            (f"{snapshot_names.SCHEDULED_PREFIX}-", f"{snapshot_names.BASE_PREFIX}-")
         )
         if is_automatic or isinstance(error, KeyRequired):
             return (
@@ -186,7 +188,7 @@ def _expired_if_newest_is_good(
         kept = (snapshot for snapshot in series if snapshot not in to_delete)
         newest = max(kept, key=lambda s: (not s.origin.stale, s.origin.index, s.origin.unix_time_s))
         try:
-            archive.verify_stored_snapshot(newest.file.path, archive.ignore_progress)
+            snapshot_file.verify_stored_snapshot(newest.file.path, snapshot_file.ignore_progress)
             return to_delete
         except SnapshotRefused as error:
             warn(f"{error.reason}; it is neither counted nor deleted")
@@ -198,7 +200,7 @@ def _delete_snapshots(
     to_delete: Iterable[ListedSnapshot], on_deleted: Callable[[str], None]
 ) -> None:
     for snapshot in to_delete:
-        archive.delete_snapshot(snapshot.file.path)
+        snapshot_file.delete_snapshot(snapshot.file.path)
         on_deleted(snapshot.file.path)
 
 

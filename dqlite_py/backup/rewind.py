@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
-from dqlite_py.backup import archive, encryption, s3, scratch, storage
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotManifest, SnapshotRefused
+from dqlite_py.backup import encryption, s3, scratch, snapshot_file, storage
 from dqlite_py.backup.encryption import (
     NO_IDENTITIES,
     NO_RECIPIENTS,
@@ -23,9 +22,9 @@ from dqlite_py.backup.inventory import (
     Timeline,
     format_time,
 )
-from dqlite_py.backup.reader import TimelineReader
 from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.segments import to_ms
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest, SnapshotRefused
 from dqlite_py.backup.targets import (
     RecoveryTarget,
     choose_timeline,
@@ -33,6 +32,7 @@ from dqlite_py.backup.targets import (
     parse_time,
     unrecoverable_time_error,
 )
+from dqlite_py.backup.timeline_reader import TimelineReader
 
 __all__ = [
     "RecoveryTarget",
@@ -51,7 +51,7 @@ def write_snapshot_at(
     warn: Callable[[str], None],
     identities: AgeIdentities = NO_IDENTITIES,
     recipients: AgeRecipients = NO_RECIPIENTS,
-    tick: Callable[[], None] = archive.ignore_progress,
+    tick: Callable[[], None] = snapshot_file.ignore_progress,
     accepts_older: bool = False,
 ) -> SnapshotManifest:
     """Write a snapshot of exactly the target's state to ``path``. Blocks.
@@ -84,7 +84,7 @@ def write_snapshot_at(
                 origin = replace(
                     origin, stale=False, unix_time_s=target.unix_s, has_reliable_time=True
                 )
-            return archive.write_snapshot(path, origin, state.sources, tick, recipients)
+            return snapshot_file.write_snapshot(path, origin, state.sources, tick, recipients)
     except OSError as error:
         raise SnapshotRefused(reason=f"{path} cannot be written: {error.strerror}") from error
 
@@ -140,7 +140,7 @@ def open_at_target(
             yield snapshot
         return
     with scratch.temporary_directory(scratch_parent or "") as directory:
-        built = os.path.join(directory, f"recovered{archive.SNAPSHOT_SUFFIX}")
+        built = os.path.join(directory, f"recovered{snapshot_file.SNAPSHOT_SUFFIX}")
         write_snapshot_at(
             path, target, built, warn=warn, identities=identities, tick=tick, accepts_older=True
         )
@@ -151,7 +151,7 @@ def open_at_target(
 def _is_destination(path: str) -> bool:
     if not s3.is_s3_url(path):
         return os.path.isdir(path)
-    if path.endswith((archive.SNAPSHOT_SUFFIX, encryption.ENCRYPTED_SUFFIX)):
+    if path.endswith((snapshot_file.SNAPSHOT_SUFFIX, encryption.ENCRYPTED_SUFFIX)):
         return False
     return path.endswith("/") or not s3.split_url(path)[1] or not storage.exists(path)
 

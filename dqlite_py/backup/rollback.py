@@ -23,11 +23,11 @@ from typing import Final
 import apsw
 
 from dqlite_py.backup import restore
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused, open_immutable
 from dqlite_py.backup.restore import RevisionBump, StagedDatabases
-from dqlite_py.cluster import beginning as beginnings
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, open_immutable
+from dqlite_py.cluster import initial_state as beginnings
 from dqlite_py.cluster import reset as resets
-from dqlite_py.cluster.beginning import InitialState
+from dqlite_py.cluster.initial_state import InitialState
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal.datadir import (
     CLUSTER_ORIGIN_FILE,
@@ -45,7 +45,7 @@ from dqlite_py.journal.datadir import (
 from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv import store
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import PRIMARY_DATABASE
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.seams import Disk, replace_file
 
 _DIRECTORIES: Final = (RAFT_DIRECTORY, DATABASES_DIRECTORY)

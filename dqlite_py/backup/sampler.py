@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from dqlite_py.backup.coverage import COMMIT_TIME_PRECISION_S, CommitSample, CommitSamples
 from dqlite_py.backup.health import BackupHealth
+from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S, CommitSample, CommitSamples
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.replica.replica import Replica
 

@@ -10,13 +10,13 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
-from dqlite_py.backup import folder, retention, storage
-from dqlite_py.backup.archive import SnapshotRefused
+from dqlite_py.backup import retention, snapshot_names, storage
 from dqlite_py.backup.claims import UploadClaim
 from dqlite_py.backup.destination import BackupDestination, newest_automatic_snapshot
 from dqlite_py.backup.inventory import BackupInventory, BackupLister, Timeline
 from dqlite_py.backup.retention import BASE_TRIGGER, SCHEDULE_TRIGGER, RetentionPolicy
-from dqlite_py.backup.saving import SnapshotSaver
+from dqlite_py.backup.saver import SnapshotSaver
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.config import SnapshotConfig
 from dqlite_py.errors import DqliteError, Fatal
@@ -152,12 +152,12 @@ class SnapshotScheduler:
         """(thread) Test the destination, and remove what an earlier process left unfinished."""
         location, node = self._destination.location, self._destination.member_name
         own = {
-            folder.series_prefix(name, node)
-            for name in (folder.SCHEDULED_PREFIX, folder.BASE_PREFIX)
+            snapshot_names.series_prefix(name, node)
+            for name in (snapshot_names.SCHEDULED_PREFIX, snapshot_names.BASE_PREFIX)
         }
 
         def is_own(name: str) -> bool:
-            file = folder.parse_name(location, name)
+            file = snapshot_names.parse_name(location, name)
             return file is not None and file.series in own
 
         storage.create_destination(location)
@@ -213,14 +213,23 @@ class SnapshotScheduler:
 
     async def _save(self, trigger: str, inventory: BackupInventory, *, stale: bool) -> None:
         destination, began_s = self._destination, self._clock.now_s()
-        name = folder.SCHEDULED_PREFIX if trigger == SCHEDULE_TRIGGER else folder.BASE_PREFIX
-        series, unix_s = folder.series_prefix(name, destination.member_name), int(self._now_s())
+        name = (
+            snapshot_names.SCHEDULED_PREFIX
+            if trigger == SCHEDULE_TRIGGER
+            else snapshot_names.BASE_PREFIX
+        )
+        series, unix_s = (
+            snapshot_names.series_prefix(name, destination.member_name),
+            int(self._now_s()),
+        )
         files = [snapshot.file for snapshot in inventory.snapshots()]
         files += [unreadable.file for unreadable in inventory.unreadable]
         taken = {file.unix_s for file in files if file.series == series}
         while unix_s in taken:  # never replace a file, which may be of another timeline
             unix_s += 1
-        file_name = folder.format_file_name(series, unix_s, encrypted=bool(destination.recipients))
+        file_name = snapshot_names.format_file_name(
+            series, unix_s, encrypted=bool(destination.recipients)
+        )
         path = os.path.join(destination.location, file_name)
         manifest = await self._saver.save(path, trigger, destination.recipients, stale=stale)
         self._health.snapshot_duration_s = self._clock.now_s() - began_s

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from dqlite_py.backup.archive import SnapshotRefused
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 
 _SUFFIX: Final = ".dqlite-py-unfinished"
 

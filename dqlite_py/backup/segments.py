@@ -30,8 +30,8 @@ from urllib.parse import quote, unquote
 import msgpack
 
 from dqlite_py.backup import encryption, storage
-from dqlite_py.backup.archive import SnapshotRefused
 from dqlite_py.backup.encryption import AgeIdentities, AgeRecipients
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 
 SEGMENT_FORMAT: Final = 2
 _DIGEST_BYTES: Final = 32

@@ -11,7 +11,7 @@ from dqlite_py.backup.destination import BackupDestination
 from dqlite_py.backup.encryption import parse_recipients
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.sampler import CommitSampler
-from dqlite_py.backup.saving import SnapshotSaver
+from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.backup.schedule import SnapshotScheduler
 from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.replica.replica import Replica

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.coverage import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.inventory import BackupInventory, RecoveryWindow, Timeline, format_time
-from dqlite_py.backup.reader import TimelineReader
+from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment, to_ms
+from dqlite_py.backup.snapshot_file import SnapshotRefused
+from dqlite_py.backup.timeline_reader import TimelineReader
 from dqlite_py.records import dataclass
 
 

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.errors import DqliteError
-from dqlite_py.loop.aside import run_in_daemon_thread
+from dqlite_py.loop.executor import run_in_daemon_thread
 
 T = TypeVar("T")
 _CLEANUP_GRACE_S: Final = 0.3  # for cancelled work to remove its temporary files

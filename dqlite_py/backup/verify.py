@@ -7,13 +7,13 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from dqlite_py.backup import archive, scratch
-from dqlite_py.backup.archive import DatabaseSource, SnapshotRefused
+from dqlite_py.backup import scratch, snapshot_file
 from dqlite_py.backup.encryption import AgeIdentities, KeyRequired
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline
-from dqlite_py.backup.reader import TimelineReader
 from dqlite_py.backup.rewind import replay_from_snapshot
-from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotRefused
+from dqlite_py.backup.timeline_reader import TimelineReader
+from dqlite_py.sqlite.user.integrity import database_problems
 
 # Only damaged page trees count. The other findings of SQLite's integrity check, such as a row that
 # violates its CHECK, were in the database before it was backed up.
@@ -85,7 +85,7 @@ def _restore(
     try:
         with scratch.temporary_directory() as directory:
             state = replay_from_snapshot(
-                reader, base, last, None, directory, archive.ignore_progress
+                reader, base, last, None, directory, snapshot_file.ignore_progress
             )
             if reader.failures or state is None:
                 return "; ".join(map(_problem, reader.failures))
@@ -110,7 +110,7 @@ def _problem(error: SnapshotRefused) -> str:
 
 def _damage_in(source: DatabaseSource) -> str:
     try:
-        with archive.open_immutable(source.path) as connection:
+        with snapshot_file.open_immutable(source.path) as connection:
             problems = database_problems(connection)
     except apsw.Error as error:
         return f"database {source.name} is damaged: {error}"

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeVar
 import click
 from cryptography import x509
 
-from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.output import print_rows
+from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.cluster import ca_status, enrollment, signing
 from dqlite_py.cluster.ca_names import (
     CA_FILE,
@@ -34,7 +34,7 @@ from dqlite_py.cluster.ca_rotation import (
 from dqlite_py.cluster.ca_status import MemberCaStatus
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed
-from dqlite_py.cluster.rotation import load_current_token
+from dqlite_py.cluster.token_rotation import load_current_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused

@@ -8,15 +8,15 @@ from io import StringIO
 
 import click
 
-from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.startup import relaxed_gc
+from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.system.escaping import escape_controls
 
 # Subcommands are imported on use, so that a server does not load tables and progress bars.
 COMMANDS = {
     "certificate": ("dqlite_py.cli.certificate", "Issue certificates for users; replace the CA."),
     "completion": ("dqlite_py.cli.manual:completion", "Print what completes commands in a shell."),
-    "demo": ("dqlite_py.cli.demo", "Start three servers here and show what they do."),
+    "demo": ("dqlite_py.cli.demo.tour", "Start three servers here and show what they do."),
     "export": ("dqlite_py.cli.transfer:export_command", "Write a snapshot for k3s or etcd."),
     "import": ("dqlite_py.cli.transfer:import_command", "Import from k3s, etcd or MicroK8s."),
     "leader": ("dqlite_py.cli.members:leader", "Move leadership."),
@@ -25,7 +25,7 @@ COMMANDS = {
     "server": ("dqlite_py.cli.server", "Run a server."),
     "service": ("dqlite_py.cli.service", "Have systemd keep a server running here."),
     "snapshot": ("dqlite_py.cli.snapshot", "Save a whole cluster to a file, and have it back."),
-    "sql": ("dqlite_py.cli.sql", "Run SQL on a database of a cluster."),
+    "sql": ("dqlite_py.cli.shell.command", "Run SQL on a database of a cluster."),
     "status": ("dqlite_py.cli.status", "Show the state of servers."),
     "token": ("dqlite_py.cli.token", "Show or make the secret that new servers join with."),
     "top": ("dqlite_py.cli.top", "Show a cluster and its last hour, live."),

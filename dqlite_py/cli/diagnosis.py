@@ -28,7 +28,7 @@ from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.h2 import frames
 from dqlite_py.records import dataclass
-from dqlite_py.status.wording import (
+from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
     NO_CONNECTION_REASON,
     NO_SUCH_HOST_REASON,
@@ -245,7 +245,7 @@ def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
 def _is_peer_port(target: ServerTarget) -> bool:
     """Return whether this is a peer port. One that requires certificates is not detected."""
     # Imported lazily: loads the driver.
-    from dqlite_py.client.calls import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
+    from dqlite_py.client.grpc_transport import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
 
     with suppress(OSError, UntrustedServer), _opened(target, verify=False) as stream:
         stream.sendall(PEER_HANDSHAKE_PROBE)

@@ -27,7 +27,7 @@ from dqlite_py.system.tls.authority import (
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
 
 if TYPE_CHECKING:
-    from dqlite_py.client.wire import Transport
+    from dqlite_py.client.transport import Transport
 
 # --- targets: plaintext, or TLS as with etcdctl's flags -------------------------------------------
 DEFAULT_CLIENT_PORT: Final = 2379
@@ -114,8 +114,10 @@ class ServerTarget:
 
     def driver_transport(self) -> Transport:
         """Return a transport for the SQL driver. Raises CallRefused if a TLS file is unusable."""
-        from dqlite_py.client.calls import GrpcTransport  # most commands do not need the driver
-        from dqlite_py.client.lines import blocking_dialer
+        from dqlite_py.client.grpc_transport import (
+            GrpcTransport,  # most commands do not need the driver
+        )
+        from dqlite_py.client.sockets import blocking_dialer
 
         context = None
         if self.tls is not None:

@@ -10,8 +10,8 @@ from typing import Final
 import click
 from click.shell_completion import get_completion_class
 
-from dqlite_py.cli.nearest import SuggestingCommand
 from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE
+from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.version import PRODUCT_VERSION
 
 SHELLS: Final = ("bash", "zsh", "fish")

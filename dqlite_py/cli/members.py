@@ -16,9 +16,9 @@ from dqlite_py.cli.endpoints import (
     endpoint_options,
     parse_endpoints,
 )
-from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import call_once, fetch_members, find_member
+from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.cli.survey import survey_cluster
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.findings import ClusterView, member_name

@@ -24,9 +24,9 @@ from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.loop.throttle import TENANT_THROTTLE
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
-from dqlite_py.server.membership import join_as_witness, reset_cluster
 from dqlite_py.server.server import ARCHIVE_FLUSH_DEADLINE_S, HostProgram, Server
 from dqlite_py.server.server import run_server as run_until
+from dqlite_py.server.startup import join_as_witness, reset_cluster
 from dqlite_py.sql.watchdog import is_any_statement_running, run_watchdog
 from dqlite_py.system import memory, open_files
 from dqlite_py.system.disk import OsDisk

@@ -25,7 +25,7 @@ from dqlite_py.cluster.provisioning import (
     MachineInfo,
     give_ca_keys_to_server_user,
 )
-from dqlite_py.cluster.rotation import load_current_token
+from dqlite_py.cluster.token_rotation import load_current_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
 from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused

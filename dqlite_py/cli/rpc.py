@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from dqlite_py.cli.diagnosis import diagnose_error
 from dqlite_py.cli.endpoints import CallRefused, ServerTarget, current_credentials, parse_member_id
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.status.wording import CONNECTION_REFUSED_REASON
+from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON
 from dqlite_py.system.escaping import printable
 
 Response = TypeVar("Response", bound=Message)

@@ -12,8 +12,8 @@ import click
 
 import dqlite_py
 from dqlite_py.cli.go_flags import known_flags
-from dqlite_py.cli.nearest import SuggestingGroup, closest_match
 from dqlite_py.cli.snapshot_options import REVISION_OPTION, TIMELINE_OPTION, UNTIL_OPTION
+from dqlite_py.cli.suggestions import SuggestingGroup, closest_match
 
 # install.sh is at the root of a checkout, or inside the installed package.
 _PACKAGE = Path(dqlite_py.__file__).parent

@@ -13,14 +13,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from dqlite_py.backup import archive, encryption, folder, retention, storage
-from dqlite_py.backup.archive import (
-    SnapshotFileReader,
-    SnapshotManifest,
-    SnapshotOrigin,
-    SnapshotRefused,
-    SnapshotSummary,
-)
+from dqlite_py.backup import encryption, retention, snapshot_file, snapshot_names, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, AgeRecipients
 from dqlite_py.backup.inventory import (
     BackupInventory,
@@ -31,6 +24,13 @@ from dqlite_py.backup.inventory import (
 )
 from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import write_snapshot_at
+from dqlite_py.backup.snapshot_file import (
+    SnapshotFileReader,
+    SnapshotManifest,
+    SnapshotOrigin,
+    SnapshotRefused,
+    SnapshotSummary,
+)
 from dqlite_py.backup.targets import RecoveryTarget as RecoveryTarget
 from dqlite_py.backup.targets import choose_timeline
 from dqlite_py.backup.verify import verify_backups as verify_backups
@@ -41,7 +41,6 @@ from dqlite_py.cli.endpoints import (
     endpoint_options,
     parse_endpoints,
 )
-from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.cli.snapshot_options import (
@@ -56,6 +55,7 @@ from dqlite_py.cli.snapshot_options import (
     warn,
 )
 from dqlite_py.cli.snapshot_restore import restore_command
+from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.config import parsing
 from dqlite_py.pb import admin_pb2
 from dqlite_py.system.escaping import printable
@@ -164,14 +164,14 @@ def _save_from(
         first = next(responses)
         path = path or _new_path(directory, name, first.member, recipients)
         chunks = _with_progress(response.data for response in responses)
-        return path, archive.store_chunks(path, chunks, recipients=recipients)
+        return path, snapshot_file.store_chunks(path, chunks, recipients=recipients)
 
 
 def _new_path(directory: str, name: str, member: str, recipients: AgeRecipients) -> str:
     storage.create_destination(directory)
-    series = folder.series_prefix(name, member)
+    series = snapshot_names.series_prefix(name, member)
     return os.path.join(
-        directory, folder.format_file_name(series, time.time(), encrypted=bool(recipients))
+        directory, snapshot_names.format_file_name(series, time.time(), encrypted=bool(recipients))
     )
 
 
@@ -324,7 +324,7 @@ def _listing_row(item: ListedSnapshot | UnreadableSnapshot, *, verify: bool) -> 
         if isinstance(item, UnreadableSnapshot):
             raise item.error
         if verify:
-            archive.verify_stored_snapshot(file.path)
+            snapshot_file.verify_stored_snapshot(file.path)
         return _row(file.path, file.size_bytes, item.summary)
     except SnapshotRefused as error:
         unknown = SnapshotSummary(
@@ -459,14 +459,14 @@ def prune_command(count: int, max_age: str, name: str, directory: str) -> None:
 @DIRECTORY_OPTION
 def delete_command(names: Sequence[str], directory: str) -> None:
     """Delete snapshots by their names."""
-    present = {found.name: found for found in folder.list_snapshots(directory)}
+    present = {found.name: found for found in snapshot_names.list_snapshots(directory)}
     if unknown := [name for name in names if name not in present]:
         raise SnapshotRefused(
             reason=f"{printable(directory)} has no snapshot {printable(unknown[0])}: "
             "`dqlite-py snapshot list` shows them; nothing was deleted"
         )
     for name in dict.fromkeys(names):
-        archive.delete_snapshot(present[name].path)
+        snapshot_file.delete_snapshot(present[name].path)
         _print_deleted(present[name].path)
 
 

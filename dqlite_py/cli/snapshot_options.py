@@ -9,8 +9,8 @@ import click
 from click.core import ParameterSource
 
 from dqlite_py.backup import s3
-from dqlite_py.backup.archive import SnapshotRefused
 from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.targets import parse_time
 from dqlite_py.system.escaping import printable
 

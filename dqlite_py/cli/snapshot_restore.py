@@ -12,12 +12,6 @@ from typing import Any, Final
 import click
 
 from dqlite_py.backup import scratch
-from dqlite_py.backup.archive import (
-    SavedDatabase,
-    SnapshotFileReader,
-    SnapshotRefused,
-    open_immutable,
-)
 from dqlite_py.backup.restore import (
     MAX_REVISION_BUMP,
     RestoreSource,
@@ -25,6 +19,13 @@ from dqlite_py.backup.restore import (
     restore_data_dir,
 )
 from dqlite_py.backup.rewind import RecoveryTarget as RecoveryTarget
+from dqlite_py.backup.snapshot_file import (
+    SavedDatabase,
+    SnapshotFileReader,
+    SnapshotRefused,
+    open_immutable,
+)
+from dqlite_py.cli.connection_monitor import monitor_first_connection
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import (
     ClientTlsOptions,
@@ -42,15 +43,14 @@ from dqlite_py.cli.snapshot_options import (
     resolve_snapshot_path,
     warn,
 )
-from dqlite_py.cli.waiting import monitor_first_connection
-from dqlite_py.client import Connection, Error, databases
+from dqlite_py.client import Connection, Error, admin
 from dqlite_py.client.session import open_session
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import run_blocking
+from dqlite_py.client.transport import run_blocking
 from dqlite_py.cluster.first_start import create_single_member_cluster as founding
 from dqlite_py.config import load
-from dqlite_py.replica.catalog import PRIMARY_DATABASE
-from dqlite_py.sqlite import change_log
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
+from dqlite_py.sqlite.user import change_log
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.ownership import as_owner_of
@@ -210,9 +210,7 @@ def _upload(
     """
     servers, name = connection.session.servers, connection.session.settings.database
     with monitor_first_connection(targets, servers.interrupt):
-        existing = [
-            one for one in run_blocking(databases.list_databases(servers)) if one.name == name
-        ]
+        existing = [one for one in run_blocking(admin.list_databases(servers)) if one.name == name]
     is_empty = not existing or not connection.execute(_USER_OBJECTS).fetchall()
     if not is_empty and name != saved.name:
         raise SnapshotRefused(
@@ -225,7 +223,7 @@ def _upload(
     fits = saved.size_bytes + _SERVER_TABLES_BYTES <= saved.quota_bytes
     try:
         if not existing:
-            run_blocking(databases.create_database(servers, name, foreign_keys=saved.foreign_keys))
+            run_blocking(admin.create_database(servers, name, foreign_keys=saved.foreign_keys))
         if is_empty:
             _apply_settings(connection, saved.quota_bytes if fits else 0, log_bytes)
         with click.progressbar(
@@ -238,7 +236,7 @@ def _upload(
     except BaseException:
         if not existing:
             with suppress(Error):  # it may not be there yet
-                run_blocking(databases.drop_database(servers.clone(), name))
+                run_blocking(admin.drop_database(servers.clone(), name))
         raise
     try:
         _apply_settings(connection, saved.quota_bytes, log_bytes)
@@ -255,6 +253,6 @@ def _apply_settings(connection: Connection, quota_bytes: int, log_bytes: int) ->
     servers, name = connection.session.servers, connection.session.settings.database
     if connection.execute("PRAGMA change_log").fetchall() != [(log_bytes,)]:
         connection.execute(f"PRAGMA change_log={log_bytes:d}")
-    quotas = {one.name: one.quota_bytes for one in run_blocking(databases.list_databases(servers))}
+    quotas = {one.name: one.quota_bytes for one in run_blocking(admin.list_databases(servers))}
     if quotas.get(name) != quota_bytes:
-        run_blocking(databases.set_quota(servers, name, quota_bytes))
+        run_blocking(admin.set_quota(servers, name, quota_bytes))

@@ -11,8 +11,8 @@ import click
 
 from dqlite_py.cli.endpoints import ClientTlsOptions, endpoint_options, parse_endpoints
 from dqlite_py.cli.members import membership_role
-from dqlite_py.cli.nearest import SuggestingCommand
 from dqlite_py.cli.output import print_rows, print_table
+from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cli.survey import refresh_survey, survey_cluster
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.pb import admin_pb2, rpc_pb2
@@ -26,8 +26,8 @@ from dqlite_py.status.findings import (
     member_name,
     sqlite_versions,
 )
-from dqlite_py.status.wording import format_date, format_size
-from dqlite_py.system.tls.dates import CA_CERT
+from dqlite_py.status.formatting import format_date, format_size
+from dqlite_py.system.tls.expiry import CA_CERT
 
 TRANSIENT_GRACE_S: Final = 3.0  # for transient problems to clear; an election takes less
 POLL_INTERVAL_S: Final = 0.1

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import click
 
-from dqlite_py.cli.nearest import SuggestingCommand, SuggestingGroup
-from dqlite_py.cluster import rotation
+from dqlite_py.cli.suggestions import SuggestingCommand, SuggestingGroup
+from dqlite_py.cluster import token_rotation
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, common_names, is_managed_ca_name
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.config.loading import read_token
@@ -81,7 +81,7 @@ def rotate_command(data_dir: str, new_token: str | None, new_token_file: str | N
         raise InvalidSetting(setting=option, reason=error.reason) from None
     path = Path(os.path.abspath(data_dir))
     with _as_owner(path):
-        rotation.rotate_token(str(path), token)
+        token_rotation.rotate_token(str(path), token)
     click.echo(token.text)
     for line in (
         "This is the new secret. Restart this server, and wait until it is ready.",
@@ -121,7 +121,7 @@ def forget_command(data_dir: str) -> None:
     """Take the former secret no more, once all servers have the new one."""
     path = Path(os.path.abspath(data_dir))
     with _as_owner(path):
-        had = rotation.forget_former_token(str(path))
+        had = token_rotation.forget_former_token(str(path))
     click.echo("Restart this server." if had else "There is no former secret here.")
     if had:
         _warn_of_ca(path, None)

@@ -25,9 +25,9 @@ from dqlite_py.cli.endpoints import (
     connection_options,
     parse_endpoints,
 )
-from dqlite_py.cli.nearest import SuggestingCommand
 from dqlite_py.cli.output import COLUMN_GAP, display_width, format_line
 from dqlite_py.cli.rpc import ServerCallFailed, call_first_available
+from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.pb.admin_pb2 import OverviewRequest, OverviewResponse
 from dqlite_py.system.escaping import printable
 

@@ -20,8 +20,8 @@ from dqlite_py.cli.endpoints import (
     connection_options,
     parse_endpoints,
 )
-from dqlite_py.cli.nearest import SuggestingGroup
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_once, fetch_members
+from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.system.escaping import escape_controls
 from dqlite_py.transfer import (

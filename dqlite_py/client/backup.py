@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 from typing import Any
 
 from dqlite_py.client.exceptions import OperationalError
-from dqlite_py.client.servers import FailoverClient, Idempotency
-from dqlite_py.client.wire import BACKUP_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.client.failover import FailoverClient, Idempotency
+from dqlite_py.client.transport import BACKUP_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
 

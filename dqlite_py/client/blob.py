@@ -9,8 +9,8 @@ from operator import index
 from typing import Any, Self
 
 from dqlite_py.client.exceptions import OperationalError, ProgrammingError
-from dqlite_py.client.pragmas import SQLITE_ERROR, SQLITE_READONLY
 from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
+from dqlite_py.client.session_state import SQLITE_ERROR, SQLITE_READONLY
 from dqlite_py.client.values import UnadaptedValue
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier

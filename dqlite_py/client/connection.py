@@ -19,8 +19,8 @@ from dqlite_py.client.restore import consistent_copy
 from dqlite_py.client.rows import NO_ROWS, Description, ResultSet, Row
 from dqlite_py.client.scripts import execute_script
 from dqlite_py.client.session import DriverSession, ParameterValues
+from dqlite_py.client.transport import run_blocking
 from dqlite_py.client.values import make_row_converter, strip_column_type
-from dqlite_py.client.wire import run_blocking
 
 T = TypeVar("T")
 CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]

@@ -19,8 +19,8 @@ import apsw
 
 from dqlite_py import sqltext
 from dqlite_py.client.exceptions import DatabaseError, DataError, ProgrammingError
-from dqlite_py.client.pragmas import SQLITE_TOOBIG
 from dqlite_py.client.session import DriverSession
+from dqlite_py.client.session_state import SQLITE_TOOBIG
 from dqlite_py.client.values import UnadaptedValue
 from dqlite_py.sqltext import quote_identifier, token_texts
 

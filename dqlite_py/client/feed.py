@@ -10,9 +10,9 @@ from typing import Any, Final, NamedTuple, Self
 import msgpack
 
 from dqlite_py.client.exceptions import Error, ProgrammingError
-from dqlite_py.client.servers import FailoverClient, Idempotency
+from dqlite_py.client.failover import FailoverClient, Idempotency
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import CHANGES_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.client.transport import CHANGES_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.pb import sql_pb2
 
 _NO_CHANGES: Final = msgpack.packb([])

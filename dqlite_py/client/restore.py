@@ -14,14 +14,14 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dqlite_py.client import exceptions
-from dqlite_py.client.servers import (
+from dqlite_py.client.failover import (
     NOT_EXECUTED_MESSAGES,
     STALE_TOKEN_MESSAGES,
     TRANSIENT_CODES,
     FailoverClient,
     Idempotency,
 )
-from dqlite_py.client.wire import CallFailed, CallMetadata, CallStream, RpcMethod, Transport
+from dqlite_py.client.transport import CallFailed, CallMetadata, CallStream, RpcMethod, Transport
 from dqlite_py.pb import sql_pb2
 
 Request = sql_pb2.RestoreRequest

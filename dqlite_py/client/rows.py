@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
 from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
+from dqlite_py.client.transport import CallFailed, CallInterrupted, CallStream
 from dqlite_py.client.values import decode_rows
-from dqlite_py.client.wire import CallFailed, CallInterrupted, CallStream
 from dqlite_py.pb import sql_pb2
 
 INSERT_VERBS = {"INSERT", "REPLACE"}

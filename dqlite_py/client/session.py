@@ -14,7 +14,7 @@ from copy import copy
 from typing import Any, TypeVar
 
 from dqlite_py import sqltext
-from dqlite_py.client import databases, statements
+from dqlite_py.client import admin, statements
 from dqlite_py.client.exceptions import (
     CLOSED_MESSAGE,
     TIMED_OUT,
@@ -32,21 +32,26 @@ from dqlite_py.client.exceptions import (
     locked_error,
     read_conflict_error,
 )
-from dqlite_py.client.pragmas import (
+from dqlite_py.client.failover import FailoverClient, Idempotency
+from dqlite_py.client.idempotency_keys import (
+    KEY_TOO_OLD_MESSAGE,
+    IdempotencyKeyGenerator,
+    fence_failed_error,
+    is_stale_key_error,
+)
+from dqlite_py.client.query_cache import CachedQuery
+from dqlite_py.client.restore import upload_database
+from dqlite_py.client.rows import DML_VERBS, ResultSet, to_result_set
+from dqlite_py.client.session_state import (
     SQLITE_ERROR,
     SQLITE_TOOBIG,
     SessionState,
     depends_on_connection_state,
     last_change_count,
 )
-from dqlite_py.client.repeated import CachedQuery
-from dqlite_py.client.restore import upload_database
-from dqlite_py.client.rows import DML_VERBS, ResultSet, to_result_set
-from dqlite_py.client.servers import FailoverClient, Idempotency
 from dqlite_py.client.settings import LEGACY_TRANSACTION_CONTROL, Consistency, Settings
 from dqlite_py.client.transaction import ClientTransaction, ReadSet, Request
-from dqlite_py.client.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
-from dqlite_py.client.wire import (
+from dqlite_py.client.transport import (
     EXECUTE_RPC,
     INTERRUPT_RPC,
     QUERY_RPC,
@@ -56,12 +61,7 @@ from dqlite_py.client.wire import (
     CallStream,
     Transport,
 )
-from dqlite_py.client.write_keys import (
-    KEY_TOO_OLD_MESSAGE,
-    IdempotencyKeyGenerator,
-    fence_failed_error,
-    is_stale_key_error,
-)
+from dqlite_py.client.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
 from dqlite_py.pb import sql_pb2
 
 T = TypeVar("T")
@@ -147,7 +147,7 @@ class DriverSession:
         except OperationalError as error:
             if not (self.settings.create and is_no_such_database(error)):
                 raise
-            await databases.create_database(self.servers, self.settings.database, if_absent=True)
+            await admin.create_database(self.servers, self.settings.database, if_absent=True)
             await self._probe_database(self.consistency)
 
     async def execute(
@@ -791,8 +791,8 @@ def open_session(
     """
     if dial is not None:
         return DriverSession(settings, FailoverClient(settings, dial))
-    from dqlite_py.client.calls import GrpcTransport
-    from dqlite_py.client.lines import blocking_dialer, tls_context
+    from dqlite_py.client.grpc_transport import GrpcTransport
+    from dqlite_py.client.sockets import blocking_dialer, tls_context
 
     line, secure = blocking_dialer(tls_context(settings)), settings.secure
     return DriverSession(
@@ -805,8 +805,8 @@ def open_async_session(settings: Settings) -> DriverSession:
 
     Raises InterfaceError if a TLS file of the settings cannot be read.
     """
-    from dqlite_py.client.calls import AsyncGrpcTransport
-    from dqlite_py.client.lines import async_dialer
+    from dqlite_py.client.grpc_transport import AsyncGrpcTransport
+    from dqlite_py.client.sockets import async_dialer
 
     line, secure = async_dialer(settings), settings.secure
     return DriverSession(

@@ -22,10 +22,10 @@ from dqlite_py.client.exceptions import (
     from_statement_error,
     parse_too_large_error,
 )
+from dqlite_py.client.failover import FailoverClient, Idempotency
 from dqlite_py.client.forks import CallOwnedByParent
-from dqlite_py.client.servers import FailoverClient, Idempotency
+from dqlite_py.client.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.client.values import decode_rows
-from dqlite_py.client.wire import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.pb import sql_pb2
 
 Request = sql_pb2.TransactRequest

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgpack
 
-from dqlite_py.cluster.beginning import ClusterOrigin
-from dqlite_py.cluster.gathering import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
-from dqlite_py.cluster.join import (
+from dqlite_py.cluster.bootstrap import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
+from dqlite_py.cluster.initial_state import ClusterOrigin
+from dqlite_py.cluster.join_protocol import (
     JOIN_PROTOCOL_VERSION,
     NONCE_BYTES,
     JoinNonces,
@@ -26,8 +26,8 @@ from dqlite_py.cluster.join import (
     member_to_pb,
     portable_member_record,
 )
+from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, probe_key_of, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.cluster.visits import CERTIFICATE_PROBE_KEY, ProbeKey, probe_key_of, serve_probe
 from dqlite_py.errors import (
     AuthenticationFailed,
     ConfChangeInProgress,
@@ -48,8 +48,8 @@ from dqlite_py.pb import join_pb2
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.frames import FrameError
 from dqlite_py.records import dataclass
-from dqlite_py.replica.catalog import unpack_member
 from dqlite_py.replica.contract import Member, ReplicaPort
+from dqlite_py.replica.core.catalog import unpack_member
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Clock, Stream, delay_to_next_multiple
 from dqlite_py.system import audit

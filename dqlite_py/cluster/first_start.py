@@ -18,7 +18,14 @@ from random import SystemRandom
 from typing import Any
 
 from dqlite_py.cluster import ids
-from dqlite_py.cluster.beginning import (
+from dqlite_py.cluster.bootstrap import (
+    BootstrapCandidate,
+    BootstrapCredential,
+    BootstrapRoster,
+    ClusterBootstrap,
+)
+from dqlite_py.cluster.ca_names import is_witness_certificate
+from dqlite_py.cluster.initial_state import (
     ClusterOrigin,
     InitialState,
     MissingMember,
@@ -28,22 +35,15 @@ from dqlite_py.cluster.beginning import (
     load_missing_member,
     store_missing_member,
 )
-from dqlite_py.cluster.ca_names import is_witness_certificate
-from dqlite_py.cluster.gathering import (
-    BootstrapCandidate,
-    BootstrapCredential,
-    BootstrapRoster,
-    ClusterBootstrap,
-)
-from dqlite_py.cluster.join import JoinRequest
+from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.cluster.joiner import (
     fetch_enrollment_status,
     join_cluster,
     require_peers_accept_certificate,
     require_usable_peer_certificate,
 )
+from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.cluster.visits import MAX_FIRST_FRAME_BYTES
 from dqlite_py.config import (
     DEFAULT_PEER_URLS,
     Endpoint,

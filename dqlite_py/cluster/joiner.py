@@ -23,7 +23,7 @@ from google.protobuf.message import Message
 from dqlite_py.cluster import enrollment
 from dqlite_py.cluster.ca_names import is_witness_certificate
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
-from dqlite_py.cluster.join import (
+from dqlite_py.cluster.join_protocol import (
     JOIN_PROTOCOL_VERSION,
     NONCE_BYTES,
     JoinNonces,
@@ -38,7 +38,7 @@ from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import AuthenticationFailed, StartRefused
 from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE, call_unary
 from dqlite_py.http.grpc.service import Code, GrpcError
-from dqlite_py.loop.aside import run_in_daemon_thread
+from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.pb import join_pb2
 from dqlite_py.records import dataclass
 from dqlite_py.system.listening import describe_socket_error

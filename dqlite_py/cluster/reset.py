@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import Final
 
 from dqlite_py.cluster import ids
-from dqlite_py.cluster.beginning import load_origin, store_origin
+from dqlite_py.cluster.initial_state import load_origin, store_origin
 from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import (
@@ -41,16 +41,16 @@ from dqlite_py.raft import (
     encode_conf_change,
 )
 from dqlite_py.records import dataclass
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import Catalog
-from dqlite_py.replica.contract import Member
-from dqlite_py.replica.log_extent import LogExtent
-from dqlite_py.replica.member_changes import (
+from dqlite_py.replica.consensus.log_extent import LogExtent
+from dqlite_py.replica.consensus.member_changes import (
     MemberChangeContext,
     apply_member_change,
     decode_change_context,
     encode_change_context,
 )
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.seams import Disk
 
 LOG_READ_BYTES: Final = 8 << 20

@@ -10,11 +10,11 @@ from typing import Any
 from django.db.backends.base.creation import BaseDatabaseCreation
 
 import dqlite_py.client
-from dqlite_py.client import databases
-from dqlite_py.client.servers import FailoverClient
+from dqlite_py.client import admin
+from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.session import open_session
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import run_blocking
+from dqlite_py.client.transport import run_blocking
 
 
 class DatabaseCreation(BaseDatabaseCreation):
@@ -30,7 +30,7 @@ class DatabaseCreation(BaseDatabaseCreation):
             run_blocking(session.close())
 
     def _exists(self, name: str) -> bool:
-        return name in [one.name for one in self._run_admin_call(databases.list_databases)]
+        return name in [one.name for one in self._run_admin_call(admin.list_databases)]
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         name: str = self._get_test_db_name()
@@ -43,7 +43,7 @@ class DatabaseCreation(BaseDatabaseCreation):
                     self.log("Tests cancelled.")
                     sys.exit(1)
             self._destroy_test_db(name, verbosity)
-        self._run_admin_call(lambda servers: databases.create_database(servers, name))
+        self._run_admin_call(lambda servers: admin.create_database(servers, name))
         return name
 
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:
@@ -61,4 +61,4 @@ class DatabaseCreation(BaseDatabaseCreation):
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         del verbosity
-        self._run_admin_call(lambda servers: databases.drop_database(servers, test_database_name))
+        self._run_admin_call(lambda servers: admin.drop_database(servers, test_database_name))

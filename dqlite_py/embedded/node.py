@@ -8,10 +8,10 @@ from concurrent.futures import TimeoutError as NotYet
 from types import TracebackType
 from typing import Any, Final, Self
 
-from dqlite_py.client import Connecting, Connection, OperationalError, databases
+from dqlite_py.client import Connecting, Connection, OperationalError, admin
 from dqlite_py.client.connection import open_connection
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import run_blocking
+from dqlite_py.client.transport import run_blocking
 from dqlite_py.config import flag_aliases, flag_names, load
 from dqlite_py.embedded.session import InProcessSession, open_async_session
 from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
@@ -159,7 +159,7 @@ class Node:
         """
         connection = self.connect(database)
         try:
-            run_blocking(databases.set_quota(connection.session.servers, database, quota_bytes))
+            run_blocking(admin.set_quota(connection.session.servers, database, quota_bytes))
         finally:
             connection.close()
 

@@ -10,18 +10,18 @@ from typing import Any, Final
 from dqlite_py import sqltext
 from dqlite_py.client import statements
 from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
-from dqlite_py.client.pragmas import SQLITE_ERROR, depends_on_connection_state
+from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.rows import ResultSet
-from dqlite_py.client.servers import FailoverClient
 from dqlite_py.client.session import DriverSession, ParameterValues
+from dqlite_py.client.session_state import SQLITE_ERROR, depends_on_connection_state
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.values import UnadaptedValue, apply_adapter, has_adapter
 from dqlite_py.embedded.thread import MemberThread
-from dqlite_py.embedded.wire import AsyncInProcessTransport, InProcessTransport
+from dqlite_py.embedded.transport import AsyncInProcessTransport, InProcessTransport
 from dqlite_py.errors import DqliteError
 from dqlite_py.sql.values import decode_connection_state, encode_error
-from dqlite_py.sqlite.lending import AppFunctions
-from dqlite_py.sqlite.statements import (
+from dqlite_py.sqlite.user.app_functions import AppFunctions
+from dqlite_py.sqlite.user.statements import (
     DEFAULT_CONNECTION_STATE,
     DirectQueryResult,
     StatementError,

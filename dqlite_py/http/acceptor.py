@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
-from dqlite_py.http.owner import TaskOwner
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.loop.throttle import TENANT_THROTTLE
 
 # libuv accepts only one connection per event loop iteration. On a busy loop, new clients would then

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 
 UNCHARGED_UNREAD_BYTES: Final = 16 << 10  # the size limit of an HTTP/1.1 header
 

@@ -30,7 +30,7 @@ from dqlite_py.http.connections import (
 from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.h2 import frames
 from dqlite_py.http.h2_protocol import H2Config, H2Protocol
-from dqlite_py.http.owner import TaskOwner
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import with_memory_budget
 from dqlite_py.records import dataclass
 

@@ -9,9 +9,9 @@ from operator import itemgetter
 from typing import Any, Protocol
 
 from dqlite_py.http.h2.frames import ErrorCode
+from dqlite_py.http.scheduler import FairScheduler
 from dqlite_py.http.tenants import TenantLoopShare, UsageByTenant
-from dqlite_py.http.turns import FairScheduler
-from dqlite_py.loop.askers import ClientState
+from dqlite_py.loop.client_context import ClientState
 from dqlite_py.records import dataclass
 
 

@@ -13,6 +13,7 @@ import h11
 
 from dqlite_py.http.budget import RequestMemoryBudget, UnreadInput
 from dqlite_py.http.connections import certificate_common_name, client_address, register_with_tls
+from dqlite_py.http.h1_fast_path import FastPathExchange, parse_simple_request
 from dqlite_py.http.h1_limits import Http1Limits as Http1Limits
 from dqlite_py.http.tenants import TenantLoopShare
 from dqlite_py.http.web import (
@@ -24,8 +25,7 @@ from dqlite_py.http.web import (
     WebHandler,
     WebRequest,
 )
-from dqlite_py.http.whole_requests import FastPathExchange, parse_simple_request
-from dqlite_py.loop.askers import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
+from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 
 INTERNAL_SERVER_ERROR = 500
 REQUEST_TIMEOUT = 408

@@ -10,7 +10,7 @@ from time import perf_counter
 from typing import cast
 
 from dqlite_py.http.connections import CloseReason, ConnectionRegistry
-from dqlite_py.http.grpc import whole
+from dqlite_py.http.grpc import fast_path
 from dqlite_py.http.grpc.call import (
     CALL_CLASS_BY_KIND,
     BidiCall,
@@ -26,9 +26,9 @@ from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.http.h2_web import H2WebCall
-from dqlite_py.http.owner import TaskOwner
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import BodyTimeout, WebHandler
-from dqlite_py.loop.askers import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
+from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 from dqlite_py.records import dataclass
 
 SHUTDOWN_PING = b"leaving!"
@@ -182,7 +182,7 @@ class H2Protocol(asyncio.Protocol):
         """Serve ``data`` on the gRPC fast path if possible; return whether it was served."""
         CURRENT_CLIENT.set(self.client)
         now_s = self.loop.time()
-        if not whole.try_fast_path(self, self._config.grpc, data, now_s, self._write):
+        if not fast_path.try_fast_path(self, self._config.grpc, data, now_s, self._write):
             return False
         self._last_received_s, self._pinged_s = now_s, None
         if self._sender.encoded_bytes:

@@ -12,7 +12,7 @@ from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.request_head import RequestHead
 from dqlite_py.http.h2.sender import H2Stream
-from dqlite_py.http.owner import TaskOwner
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import (
     NO_PROXY_BUFFERING_HEADER,
     SLOW_BODY_STATUS,

@@ -16,7 +16,7 @@ from dqlite_py.journal.segment import (
     encode_batch,
     max_batch_bytes,
 )
-from dqlite_py.journal.spares import SpareSegmentPool, write_zeros
+from dqlite_py.journal.spare_segments import SpareSegmentPool, write_zeros
 from dqlite_py.raft import Entry, HardState
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk

@@ -11,7 +11,7 @@ from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.recovery import LogSegment, RecoveredLog, recover
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.segment import RECORD_HEADER_BYTES, LogIndex, checksum_seed, decode_entry
-from dqlite_py.journal.spares import SpareSegmentPool
+from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import ConfState, Entry, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
 from dqlite_py.records import dataclass

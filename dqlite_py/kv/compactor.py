@@ -13,12 +13,12 @@ from typing import Protocol
 from dqlite_py import errors
 from dqlite_py.kv import hashkv, store
 from dqlite_py.kv.commands import CompactRowsRequest, KvCommand, KvCommandKind
-from dqlite_py.kv.committed import CommittedReader
+from dqlite_py.kv.committed_reader import CommittedReader
 from dqlite_py.kv.compaction import MAX_STEP_BYTES, is_index_scan_cheaper
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.superseded import superseded_row_batches
-from dqlite_py.loop.askers import CURRENT_CLIENT
-from dqlite_py.metrics.durations import Histogram
+from dqlite_py.loop.client_context import CURRENT_CLIENT
+from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 

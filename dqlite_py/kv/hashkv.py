@@ -23,12 +23,12 @@ from typing import Any, NamedTuple, TypeVar
 import google_crc32c
 
 from dqlite_py import errors
-from dqlite_py.kv import plain_rows, store
+from dqlite_py.kv import bulk_encoding, store
+from dqlite_py.kv.bulk_encoding import EncodedHistoryRows
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.kv.committed import CommittedReader, gather_pair
-from dqlite_py.kv.encoded import encode_key_value
+from dqlite_py.kv.committed_reader import CommittedReader, gather_pair
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.plain_rows import EncodedHistoryRows
+from dqlite_py.kv.range_encoding import encode_key_value
 from dqlite_py.kv.ranges import require_readable_revision
 from dqlite_py.kv.store import (
     MAIN_REVISION_SHIFT,
@@ -38,7 +38,7 @@ from dqlite_py.kv.store import (
     TOMBSTONE_BIT,
     RevisionView,
 )
-from dqlite_py.loop.askers import CURRENT_CLIENT
+from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import kv_pb2, rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
@@ -337,7 +337,7 @@ def _encode_rows(
         _MAX_ROW_SIZE_RATIO * _BATCH_BYTES // limit,
         superseded if is_old else None,
     )
-    encoded = plain_rows.encode_rows_for_hash(
+    encoded = bulk_encoding.encode_rows_for_hash(
         view.session, first_id, end, limit=limit, max_bytes=most_bytes, superseded=skipped
     )
     if encoded is not None:

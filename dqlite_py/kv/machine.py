@@ -16,7 +16,7 @@ from typing import Any
 
 from dqlite_py import errors
 from dqlite_py.auth import tables as auth_tables
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import AuthState
 from dqlite_py.kv import commands, compaction, indexes, leases, permissions, store, txn
 from dqlite_py.kv.commands import (
@@ -34,7 +34,7 @@ from dqlite_py.kv.commands import (
     encode_kv_metadata,
     has_multiple_operations,
 )
-from dqlite_py.kv.running_lists import RangePinRegistry
+from dqlite_py.kv.range_pins import RangePinRegistry
 from dqlite_py.kv.store import FIRST_REVISION, NEVER_COMPACTED, UNBOUNDED_ID, RevisionView, get_meta
 from dqlite_py.kv.validation import has_put
 from dqlite_py.pb import rpc_pb2, sql_pb2

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 from dqlite_py import errors
 from dqlite_py.http.grpc.messages import ChunkedMessage
-from dqlite_py.kv import plain_rows, store, validation
-from dqlite_py.kv.counts import KeyCountCache, ResponseSizeCache
-from dqlite_py.kv.encoded import ROW_OVERHEAD_BYTES, EncodedRangeResponse, RangeEncoder
+from dqlite_py.kv import bulk_encoding, store, validation
+from dqlite_py.kv.count_cache import KeyCountCache, ResponseSizeCache
+from dqlite_py.kv.range_encoding import ROW_OVERHEAD_BYTES, EncodedRangeResponse, RangeEncoder
 from dqlite_py.kv.store import KeyRow, RevisionView, to_key_value
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import SqlConnection
@@ -419,7 +419,7 @@ def _scan_in_bulk(
         batch = min(batch, end - sent)
         free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
         row_bytes = free_bytes // batch - ROW_OVERHEAD_BYTES
-        encoded = plain_rows.encode_range(
+        encoded = bulk_encoding.encode_range(
             view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes
         )
         # Some row is too large or unusual: retry with fewer.

@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py import errors
-from dqlite_py.auth.book import store_token_request
+from dqlite_py.auth.cache import store_token_request
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import AuthState, Caller
-from dqlite_py.kv import permissions, ranges, running_lists, txn, validation
+from dqlite_py.kv import permissions, range_pins, ranges, txn, validation
 from dqlite_py.kv.commands import (
     KIND_BY_REQUEST_TYPE,
     CompareAndPut,
@@ -23,17 +23,17 @@ from dqlite_py.kv.commands import (
     KvCommandKind,
     as_compare_and_put,
 )
-from dqlite_py.kv.committed import CommittedReader, InlineReadUnavailable, PointReadBatcher
-from dqlite_py.kv.counts import KeyCountCache
-from dqlite_py.kv.encoded import EncodedRangeResponse
+from dqlite_py.kv.committed_reader import CommittedReader, InlineReadUnavailable, PointReadBatcher
+from dqlite_py.kv.count_cache import KeyCountCache
 from dqlite_py.kv.hashkv import hash_at_compaction, hash_kv
-from dqlite_py.kv.long_lists import RangeStreamer
 from dqlite_py.kv.machine import EtcdStateMachine, alarm_messages
 from dqlite_py.kv.quota import StorageQuota, put_cost_bytes, txn_cost_bytes
+from dqlite_py.kv.range_encoding import EncodedRangeResponse
+from dqlite_py.kv.range_stream import RangeStreamer
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.kv.validation import CALLER_OVERHEAD_BYTES, request_overhead_bytes
-from dqlite_py.loop.answers import Promise
-from dqlite_py.loop.askers import CURRENT_CLIENT, is_backpressured
+from dqlite_py.loop.client_context import CURRENT_CLIENT, is_backpressured
+from dqlite_py.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
@@ -74,7 +74,7 @@ class KvService:
         self._streamer = RangeStreamer(replica, machine, self._read_range, self._counts)
         self._compaction_waiters: list[tuple[int, asyncio.Future[None]]] = []
         machine.subscribe_compaction(self._on_compaction_progress)
-        replica.register_call(running_lists.PIN_PEER_CALL, machine.range_pins.handle_pin_call)
+        replica.register_call(range_pins.PIN_PEER_CALL, machine.range_pins.handle_pin_call)
 
     @property
     def revision(self) -> int:

@@ -20,7 +20,7 @@ from math import ceil, exp
 from typing import Final, NamedTuple
 
 from dqlite_py.kv import store
-from dqlite_py.kv.committed import CommittedReader
+from dqlite_py.kv.committed_reader import CommittedReader
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
 from dqlite_py.replica.contract import SqlConnection
 

@@ -24,8 +24,8 @@ from dqlite_py.lease.renewals import (
     decode_int64s,
     encode_int64s,
 )
-from dqlite_py.loop.askers import bypass_backpressure
-from dqlite_py.metrics.durations import Histogram
+from dqlite_py.loop.client_context import bypass_backpressure
+from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 from dqlite_py.seams import Random, delay_to_next_multiple

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.loop.aside import BoundedExecutor
-from dqlite_py.metrics import text
+from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.metrics import text_format
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES, MetricFamily
-from dqlite_py.metrics.durations import Histogram
+from dqlite_py.metrics.histogram import Histogram
 
 CONTENT_TYPE = "text/plain; version=1.0.0; charset=utf-8"
 
@@ -71,7 +71,7 @@ class MetricsRegistry:
             values = self._sources[name]()
         except DqliteError:
             return
-        yield text.format_family_header(name, family_info.kind, family_info.help_text)
+        yield text_format.format_family_header(name, family_info.kind, family_info.help_text)
         if isinstance(values, Mapping):
             for labels, value in values.items():
                 pairs = tuple(zip(family_info.label_names, labels, strict=True))
@@ -81,13 +81,13 @@ class MetricsRegistry:
 
 
 def _format_value(
-    name: str, family_info: MetricFamily, labels: text.Labels, value: MetricValue
+    name: str, family_info: MetricFamily, labels: text_format.Labels, value: MetricValue
 ) -> Iterator[str]:
     if isinstance(value, Histogram):
         assert family_info.kind == "histogram", name
-        yield from text.format_histogram(name, labels, value)
+        yield from text_format.format_histogram(name, labels, value)
     else:
-        yield text.format_sample(name, labels, value)
+        yield text_format.format_sample(name, labels, value)
 
 
 def _histogram_part(observed: Histogram, part: str) -> float:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import field
 from typing import Any, Final, Protocol
 
-from dqlite_py.metrics.durations import Histogram
+from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.raft.messages import Message
 from dqlite_py.records import dataclass
 from dqlite_py.seams import Stream

@@ -9,8 +9,8 @@ from dqlite_py.raft.confchange import VoteResult
 from dqlite_py.raft.follower import FROM_LEADER_HANDLERS
 from dqlite_py.raft.leader import broadcast_append
 from dqlite_py.raft.messages import Message, MessageKind, Role
-from dqlite_py.raft.stand_in import campaign_for_lagging_candidate
 from dqlite_py.raft.state import RaftState
+from dqlite_py.raft.witness import campaign_for_lagging_candidate
 
 TRANSFER_CONTEXT: Final = b"transfer"
 """In a vote request: the leader requested this election, so voters ignore its lease."""

@@ -63,8 +63,8 @@ from dqlite_py.raft.messages import (
     SoftState,
     payload_bytes,
 )
-from dqlite_py.raft.stand_in import check_successor_progress, transfer_to_best_voter
 from dqlite_py.raft.state import RaftState
+from dqlite_py.raft.witness import check_successor_progress, transfer_to_best_voter
 
 _APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
 _Handlers = dict[MessageKind, Callable[["RawNode", Message], None]]

@@ -18,43 +18,43 @@ from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, Transport
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Snapshot
 from dqlite_py.records import dataclass
-from dqlite_py.replica import own_pages
-from dqlite_py.replica.addresses import AddressLookup, PeerUrlPublisher
-from dqlite_py.replica.applier import EntryApplier
-from dqlite_py.replica.catalog import PRIMARY_DATABASE, DatabaseRecord
-from dqlite_py.replica.catch_up import CatchUpRetention
-from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.cluster_time import ClusterTime
+from dqlite_py.replica.apply.applier import EntryApplier
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.apply.space_monitor import SpaceMonitor
+from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.consensus.cluster_time import ClusterTime
+from dqlite_py.replica.consensus.commit_stamps import CommitStamper
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.consensus.log_preallocator import LogPreallocator
+from dqlite_py.replica.consensus.raft_setup import ReplicaLogReader, raft_config
+from dqlite_py.replica.consensus.ticker import RaftTicker
 from dqlite_py.replica.contract import PrimaryStateMachine, StateMachine
-from dqlite_py.replica.databases import DatabaseSeams
-from dqlite_py.replica.directory import UserDatabases
-from dqlite_py.replica.distances import PeerLatencyMonitor
-from dqlite_py.replica.driver import RaftDriver
-from dqlite_py.replica.env import EventLogger, ReplicaEnv
-from dqlite_py.replica.export import DatabaseExporter
+from dqlite_py.replica.copy import page_reuse
+from dqlite_py.replica.copy.export import DatabaseExporter
+from dqlite_py.replica.copy.log_retention import CatchUpRetention
+from dqlite_py.replica.copy.repair import FileRepairer, RepairSource
+from dqlite_py.replica.copy.scrubber import PageScrubber
+from dqlite_py.replica.copy.snapshot_receiver import SnapshotInstaller, SnapshotReceiver
+from dqlite_py.replica.copy.snapshot_sender import SnapshotSender
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, DatabaseRecord
+from dqlite_py.replica.core.env import EventLogger, ReplicaEnv
+from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.owned_tasks import FileWorker
+from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.handoffs import FullDiskHandoff, OneWayLinkHandoff, StalledDiskHandoff
-from dqlite_py.replica.healing import FileRepairer, RepairSource
-from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.log_preallocator import LogPreallocator
-from dqlite_py.replica.member_calls import MemberIdFactory, MembershipCalls
-from dqlite_py.replica.membership import MembershipChanger
-from dqlite_py.replica.owned_tasks import FileWorker
-from dqlite_py.replica.page_checks import PageScrubber
-from dqlite_py.replica.peer_port import PeerEventHandler
-from dqlite_py.replica.raft_setup import ReplicaLogReader, raft_config
-from dqlite_py.replica.reachability import PeerView, UnreachablePeers
-from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.replica.routing import LeaderRouter
-from dqlite_py.replica.snapshot_receiver import SnapshotInstaller, SnapshotReceiver
-from dqlite_py.replica.snapshots import SnapshotSender
-from dqlite_py.replica.space import SPACE_REPORT_CALL, SpaceReport
-from dqlite_py.replica.space_ledger import SpaceLedger
-from dqlite_py.replica.space_monitor import SpaceMonitor
-from dqlite_py.replica.stamps import CommitStamper
+from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCalls
+from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.network.addresses import AddressLookup, PeerUrlPublisher
+from dqlite_py.replica.network.peer_events import PeerEventHandler
+from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
+from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
 from dqlite_py.replica.startup import RecoveredState, recover_state
-from dqlite_py.replica.state_changes import StateChanges
-from dqlite_py.replica.ticks import RaftTicker
+from dqlite_py.replica.storage.database_set import DatabaseSeams
+from dqlite_py.replica.user_databases import UserDatabases
+from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.replica.write.routing import LeaderRouter
+from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.seams import Clock, Disk, Network, Random, WorkerFactory
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 
@@ -323,7 +323,7 @@ class ReplicaComponents:
         register(SPACE_REPORT_CALL, self.space_monitor.serve_report)
         register("snapshot.begin", self.snapshot_receiver.serve_begin)
         register("snapshot.chunk", self.snapshot_receiver.serve_chunk)
-        register(own_pages.PAGE_DIGESTS_CALL, self.snapshot_receiver.serve_page_digests)
+        register(page_reuse.PAGE_DIGESTS_CALL, self.snapshot_receiver.serve_page_digests)
         register("snapshot.finish", self.snapshot_receiver.serve_finish)
         register("copy.begin", self.repair_source.serve_begin)
         register("copy.piece", self.repair_source.serve_chunk)

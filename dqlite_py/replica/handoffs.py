@@ -11,14 +11,14 @@ from typing import Final
 from dqlite_py.errors import BadLeaderTransferee, NotLeader, RequestTimeout
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.raft import RawNode, Role
-from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.databases import DatabaseSet
-from dqlite_py.replica.driver import RaftDriver
-from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.membership import MembershipChanger
-from dqlite_py.replica.reachability import UNREACHABLE_GRACE_S, PeerView
-from dqlite_py.replica.space import SpaceReport
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.free_space import SpaceReport
+from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.network.reachability import UNREACHABLE_GRACE_S, PeerView
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.write.leadership import Leadership
 
 _ALL_FULL_PAUSE_S: Final = 60.0  # between transfers; reports do not show an exhausted disk quota
 _STALL_TIMEOUT_S: Final = 3.0  # shorter than the request timeout

@@ -16,8 +16,7 @@ from dqlite_py.peers.contract import PeerProbeHandler
 from dqlite_py.raft import Entry
 from dqlite_py.records import dataclass
 from dqlite_py.replica.assembly import ReplicaComponents
-from dqlite_py.replica.catalog import Catalog
-from dqlite_py.replica.cluster_time import ClusterTimeReading
+from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from dqlite_py.replica.contract import (
     DatabaseCopy,
     LeadershipListener,
@@ -25,11 +24,12 @@ from dqlite_py.replica.contract import (
     ReplicaStatus,
     SqlConnection,
 )
-from dqlite_py.replica.export import ClusterCopy
-from dqlite_py.replica.figures import ReplicaStats
-from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.space import SpaceReport
-from dqlite_py.replica.write_budget import disk_cost_of, disk_full_error
+from dqlite_py.replica.copy.export import ClusterCopy
+from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.core.free_space import SpaceReport
+from dqlite_py.replica.stats import ReplicaStats
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.write.write_budget import disk_cost_of, disk_full_error
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 
 T = TypeVar("T")

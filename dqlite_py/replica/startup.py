@@ -17,12 +17,16 @@ from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
 from dqlite_py.records import dataclass
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import Catalog, CatalogHistory, CatalogVersion, StampState
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.databases import DatabaseSeams, DatabaseSet, require_base_committed
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.unfinished import parts_file_record
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import Catalog, CatalogHistory, CatalogVersion, StampState
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.storage.database_set import (
+    DatabaseSeams,
+    DatabaseSet,
+    require_base_committed,
+)
+from dqlite_py.replica.storage.partial_transactions import parts_file_record
 from dqlite_py.seams import Worker
 
 

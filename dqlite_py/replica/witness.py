@@ -35,32 +35,32 @@ from dqlite_py.raft import (
     decode_conf_change,
 )
 from dqlite_py.records import dataclass
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.addresses import AddressLookup, PeerUrlPublisher
-from dqlite_py.replica.catalog import CatalogHistory, CatalogVersion
-from dqlite_py.replica.distances import PeerLatencyMonitor
-from dqlite_py.replica.driver import RaftDriver
-from dqlite_py.replica.env import EventLogger, ReplicaEnv
-from dqlite_py.replica.full_disk import retry_while_disk_full
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.log_preallocator import LogPreallocator
-from dqlite_py.replica.member_changes import (
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.consensus.log_preallocator import LogPreallocator
+from dqlite_py.replica.consensus.member_changes import (
     COVERAGE_INCOMPLETE,
     COVERAGE_UNKNOWN,
     apply_member_change,
     decode_change_context,
 )
-from dqlite_py.replica.owned_tasks import FileWorker
-from dqlite_py.replica.peer_port import PeerEventHandler
-from dqlite_py.replica.raft_setup import ReplicaLogReader, raft_config
-from dqlite_py.replica.reachability import PeerView, UnreachablePeers
-from dqlite_py.replica.read_index import AppliedIndex
-from dqlite_py.replica.space import SPACE_REPORT_CALL, SpaceReport
-from dqlite_py.replica.ticks import RaftTicker
+from dqlite_py.replica.consensus.raft_setup import ReplicaLogReader, raft_config
+from dqlite_py.replica.consensus.ticker import RaftTicker
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import CatalogHistory, CatalogVersion
+from dqlite_py.replica.core.env import EventLogger, ReplicaEnv
+from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport
+from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.owned_tasks import FileWorker
+from dqlite_py.replica.core.read_index import AppliedIndex
+from dqlite_py.replica.network.addresses import AddressLookup, PeerUrlPublisher
+from dqlite_py.replica.network.peer_events import PeerEventHandler
+from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
+from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
 from dqlite_py.seams import Clock, Disk, Network, Random, Worker, WorkerFactory
 
 if TYPE_CHECKING:
-    from dqlite_py.replica.hosted import HostedDatabase
+    from dqlite_py.replica.storage.hosted_database import HostedDatabase
 
 MATCH_INDEXES_CALL: Final = "log.held"
 _POLL_S: Final = 1.0

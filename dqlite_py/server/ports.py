@@ -8,16 +8,16 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from dqlite_py.api import figures
-from dqlite_py.api.calls import CallDispatcher
-from dqlite_py.api.figures import ServerCounters
+from dqlite_py.api import metrics_binding
+from dqlite_py.api.dispatch import CallDispatcher
 from dqlite_py.api.gateway import JsonGateway
-from dqlite_py.api.pages import HealthPages
+from dqlite_py.api.health_pages import HealthPages
+from dqlite_py.api.http_auth import HttpAuthenticator
+from dqlite_py.api.listeners import REQUEST_OVERHEAD_BYTES, ClientPortServer, HttpServer
+from dqlite_py.api.metrics_binding import ServerCounters
 from dqlite_py.api.routes import Route
-from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES, ClientPortServer, HttpServer
 from dqlite_py.api.sql_http.paths import is_sql_path
 from dqlite_py.api.web import PathHandler, WebApp
-from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.auth.service import AuthService
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, ServerConfig
@@ -25,7 +25,7 @@ from dqlite_py.errors import StartRefused
 from dqlite_py.http.web import BodyReadError, WebHandler, WebRequest, WebResponse
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.loop.aside import run_in_daemon_thread
+from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.metrics.registry import CONTENT_TYPE, MetricsRegistry
 from dqlite_py.replica.replica import Replica
 from dqlite_py.server.services import ServerServices
@@ -34,7 +34,7 @@ from dqlite_py.status.contract import StatusDependencies
 from dqlite_py.status.site import StatusSite
 
 if TYPE_CHECKING:
-    from dqlite_py.api.rqlite import SqlHttpHandler
+    from dqlite_py.api.sql_http.handler import SqlHttpHandler
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +85,7 @@ class LazySqlHttpHandler(PathHandler):
 
 
 def _import_sql_http() -> type[SqlHttpHandler]:
-    from dqlite_py.api.rqlite import SqlHttpHandler
+    from dqlite_py.api.sql_http.handler import SqlHttpHandler
 
     return SqlHttpHandler
 
@@ -129,7 +129,7 @@ class ServerPorts:
             max_request_bytes=config.limits.max_request_bytes,
             settings=config.serving,
         )
-        metric_sources = figures.MetricSources(
+        metric_sources = metrics_binding.MetricSources(
             replica,
             machine,
             services.watch_hub,
@@ -143,7 +143,7 @@ class ServerPorts:
             security.renewal.expiry_monitor,
             services.backups,
         )
-        figures.bind_metrics(metrics, metric_sources)
+        metrics_binding.bind_metrics(metrics, metric_sources)
 
     def _build_authenticator(self, users: AuthService) -> HttpAuthenticator:
         """Build the HTTP authenticator, with this server's host names and allowed origins."""

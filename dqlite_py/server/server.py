@@ -11,8 +11,8 @@ from collections.abc import Callable
 from random import SystemRandom
 from typing import Any
 
-from dqlite_py.api.figures import ServerCounters
-from dqlite_py.api.status import grpc_status_of
+from dqlite_py.api.error_codes import grpc_status_of
+from dqlite_py.api.metrics_binding import ServerCounters
 from dqlite_py.cluster import ids
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
@@ -20,12 +20,12 @@ from dqlite_py.errors import DqliteError, Fatal, StartRefused
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.records import dataclass
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
-from dqlite_py.server.log_time import preserve_log_mtime
-from dqlite_py.server.membership import ClusterMembership, open_or_join_cluster
+from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.ports import ServerPorts
 from dqlite_py.server.services import ServerServices
+from dqlite_py.server.startup import ClusterMembership, open_or_join_cluster
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import TimedDisk

@@ -15,8 +15,8 @@ from dqlite_py.api import (
     auth,
     cluster,
     concurrency,
-    dqlite_v1,
     health,
+    join,
     kv,
     lease,
     maintenance,
@@ -26,14 +26,14 @@ from dqlite_py.api import (
 )
 from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.header import HeaderFiller
+from dqlite_py.api.listeners import REQUEST_OVERHEAD_BYTES
 from dqlite_py.api.routes import Route, routes_by_path
-from dqlite_py.api.serving import REQUEST_OVERHEAD_BYTES
 from dqlite_py.api.watch import WatchAuthorizer
 from dqlite_py.auth.passwords import PasswordHasher
 from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.tokens import SimpleTokens, TokenProvider
 from dqlite_py.backup.health import BackupHealth
-from dqlite_py.backup.saving import SnapshotSaver
+from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeService
 from dqlite_py.cluster.first_start import has_mutual_peer_tls
 from dqlite_py.config import ServerConfig
@@ -47,25 +47,25 @@ from dqlite_py.kv.compactor import (
 )
 from dqlite_py.kv.hashkv import CorruptionChecker
 from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.kv.quota import StorageQuota
 from dqlite_py.kv.service import AuthCommandWriter, KvService
-from dqlite_py.kv.upkeep import KeyspaceMaintenance
 from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.replica.assembly import ReplicaSeams
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
-from dqlite_py.server.membership import ClusterMembership
+from dqlite_py.server.startup import ClusterMembership
 from dqlite_py.sql.keyspace import KeyspaceTables
 from dqlite_py.sql.limits import SqlLimits
 from dqlite_py.sql.service import SqlService
 from dqlite_py.status.site import lazy_overview
-from dqlite_py.system.tls.dates import ExpiryMonitor
+from dqlite_py.system.tls.expiry import ExpiryMonitor
 from dqlite_py.version import CLUSTER_VERSION, PRODUCT_VERSION
 from dqlite_py.watch.history import HistoryReader
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 
 if TYPE_CHECKING:
-    from dqlite_py.auth.signed_tokens import SigningKeys
+    from dqlite_py.auth.jwt_tokens import SigningKeys
     from dqlite_py.backup.service import BackupService
 
 
@@ -123,7 +123,7 @@ class ServerServices:
         tokens: TokenProvider
         if settings.jwt is not None:
             # Imported late: it takes 9 MB of memory.
-            from dqlite_py.auth.signed_tokens import JwtTokens
+            from dqlite_py.auth.jwt_tokens import JwtTokens
 
             assert signing is not None  # unusable keys have already failed the start
             tokens = JwtTokens(signing, ttl_s=settings.jwt.ttl_s, wall_s=clock.wall_s)
@@ -229,7 +229,7 @@ class ServerServices:
             ),
             random_bytes=random_bytes,
         )
-        self._routes += [*cluster.routes(replica, self._headers), *dqlite_v1.join_routes(joins)]
+        self._routes += [*cluster.routes(replica, self._headers), *join.join_routes(joins)]
         self.background_tasks.append(LearnerPromoter(replica).run)
 
     def _serve_databases(self) -> None:

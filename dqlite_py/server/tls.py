@@ -34,7 +34,7 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from dqlite_py.system.tls.dates import (
+from dqlite_py.system.tls.expiry import (
     CA_CERT,
     CLIENT_CERT,
     CRL,
@@ -46,7 +46,7 @@ from dqlite_py.system.tls.dates import (
 from dqlite_py.system.tls.pem import file_stamps
 
 if TYPE_CHECKING:
-    from dqlite_py.auth.signed_tokens import SigningKeys
+    from dqlite_py.auth.jwt_tokens import SigningKeys
 
 log = logging.getLogger(__name__)
 
@@ -298,7 +298,7 @@ def _load_signing_keys(settings: JwtConfig | None) -> SigningKeys | None:
     if settings is None:
         return None
     # `cryptography` takes 9 MB of memory, which servers without such tokens should not spend.
-    from dqlite_py.auth.signed_tokens import InvalidSigningKey, load_signing_keys
+    from dqlite_py.auth.jwt_tokens import InvalidSigningKey, load_signing_keys
 
     try:
         private, public = map(_content, (settings.private_key_file, settings.public_key_file))

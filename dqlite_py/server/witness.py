@@ -23,8 +23,8 @@ from dqlite_py.journal import token_file
 from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, DataDir
 from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
-from dqlite_py.metrics.text import format_family_header, format_sample
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.metrics.text_format import format_family_header, format_sample
+from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.witness import (
     Witness,
     WitnessLogLimits,
@@ -33,7 +33,7 @@ from dqlite_py.replica.witness import (
     open_witness_log,
 )
 from dqlite_py.seams import Disk
-from dqlite_py.server.kind import require_datadir_kind
+from dqlite_py.server.datadir_kind import require_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
 from dqlite_py.system.clock import SystemClock

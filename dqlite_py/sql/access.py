@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import RevocableGrant
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller

@@ -11,7 +11,7 @@ from typing import Final
 
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import TooManyRequests
-from dqlite_py.loop.askers import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
+from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant
 

@@ -19,19 +19,19 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from dqlite_py import sqltext
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
 from dqlite_py.loop.tenants import charged_to
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import SqlConnection
-from dqlite_py.replica.directory import UserDatabases
 from dqlite_py.replica.replica import Replica
+from dqlite_py.replica.user_databases import UserDatabases
 from dqlite_py.sql.access import require_read_permission
 from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission, mark_sql_connection
 from dqlite_py.sql.machine import SqlMachine
-from dqlite_py.sqlite import change_log
-from dqlite_py.sqlite.change_log import ChangeChunk
+from dqlite_py.sqlite.user import change_log
+from dqlite_py.sqlite.user.change_log import ChangeChunk
 
 MAX_READ_BYTES: Final = 64 << 10  # per read, unless a single chunk is larger
 _READ_COST_S: Final = 0.0001  # estimated event loop time per read

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from dqlite_py.replica.contract import SqlConnection
-from dqlite_py.sql import keys
-from dqlite_py.sqlite import change_log
-from dqlite_py.sqlite.guard import schema_token
-from dqlite_py.sqlite.statements import StatementRunner
+from dqlite_py.sql import idempotency
+from dqlite_py.sqlite.user import change_log
+from dqlite_py.sqlite.user.authorizer import schema_token
+from dqlite_py.sqlite.user.statements import StatementRunner
 from dqlite_py.sqltext import SPACES_AND_COMMENTS, statement_pattern
 
 # An upper bound for what one transaction adds to the idempotency records.
@@ -71,7 +71,7 @@ class SqlIntent:
         """
         self._has_added |= self._may_add
         if self.has_quota and self._statements is None:
-            self._stored_bytes = keys.stored_bytes(session)
+            self._stored_bytes = idempotency.stored_bytes(session)
         self._statements = statements
         deletes = not self._has_added and _DELETES.match(sql) is not None
         if deletes or self.has_quota:

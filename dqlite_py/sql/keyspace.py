@@ -17,16 +17,16 @@ from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import Compacted, FutureRevision, ReadInterrupted
 from dqlite_py.kv import indexes, leases, store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.kv.committed import CommittedReader
+from dqlite_py.kv.committed_reader import CommittedReader
 from dqlite_py.kv.indexes import ExpressionIndex, compile_index_expression, stored_value_sql
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2
 from dqlite_py.replica.contract import ReplicaPort
-from dqlite_py.sqlite.offered import TableScanRequest, VirtualTableSource
 from dqlite_py.sqlite.readers import current_cancellation
-from dqlite_py.sqlite.statements import Row, Value
+from dqlite_py.sqlite.user.statements import Row, Value
+from dqlite_py.sqlite.user.virtual_tables import TableScanRequest, VirtualTableSource
 from dqlite_py.system.time_slices import wait_for_slice
 
 T = TypeVar("T")

@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from dqlite_py.records import dataclass
 from dqlite_py.sqlite.readers import is_read_cancelled
-from dqlite_py.sqlite.statements import SQLITE_INTERRUPT, StatementError
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
+from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, StatementError
 from dqlite_py.system.memory import page_faults
 from dqlite_py.system.time_slices import wait_for_slice
 

@@ -15,22 +15,22 @@ from typing import Any, Final
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import SqlConnection
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.sql import keys, values
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.admission import ResultMemory
-from dqlite_py.sql.changes import TableWriteHistory
+from dqlite_py.sql.conflicts import TableWriteHistory
 from dqlite_py.sql.intent import SqlIntent
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.writer_shares import WriterClaim
-from dqlite_py.sqlite import change_log
 from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.sqlite.guard import schema_token
-from dqlite_py.sqlite.renewal import (
+from dqlite_py.sqlite.user import change_log
+from dqlite_py.sqlite.user.authorizer import schema_token
+from dqlite_py.sqlite.user.reindex import (
     has_current_version_stamp,
     rebuild_stale_indexes,
     write_version_stamp,
 )
-from dqlite_py.sqlite.statements import (
+from dqlite_py.sqlite.user.statements import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_FULL,
     SQLITE_INTERNAL,
@@ -40,7 +40,7 @@ from dqlite_py.sqlite.statements import (
     StatementError,
     StatementRunner,
 )
-from dqlite_py.sqlite.touched import NO_TABLES, TableSet, union_tables
+from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
 
 log = logging.getLogger(__name__)
 
@@ -143,7 +143,7 @@ class SqlMachine:
                 )
         if not newest:
             change_log.reset_log(session)
-        keys.migrate_table(session)
+        idempotency.migrate_table(session)
         self._stamped_schema = schema_token(session)
 
     def stamp_schema_if_changed(self, session: SqlConnection) -> None:
@@ -174,8 +174,12 @@ class SqlMachine:
         request, fingerprint = command.request, b""
         if request.idempotency_key:
             statements_only = pb.ExecuteRequest(statements=request.statements)
-            fingerprint = keys.fingerprint(statements_only.SerializeToString(deterministic=True))
-            stored = keys.find_record(session, request.idempotency_key, fingerprint, command.user)
+            fingerprint = idempotency.fingerprint(
+                statements_only.SerializeToString(deterministic=True)
+            )
+            stored = idempotency.find_record(
+                session, request.idempotency_key, fingerprint, command.user
+            )
             if stored is not None:
                 return _stored_outcome(*stored, may_read=command.may_read)
         self._require_unchanged(request)
@@ -187,7 +191,7 @@ class SqlMachine:
             outcome = SqlOutcome(pb.ExecuteResponse(results=[pb.Result()]), may_have_written=True)
         if fingerprint:
             response_bytes = outcome.response.SerializeToString()
-            if len(response_bytes) > keys.MAX_STORED_RESPONSE_BYTES:
+            if len(response_bytes) > idempotency.MAX_STORED_RESPONSE_BYTES:
                 raise request_error(SQLITE_TOOBIG, "the result is too large to be kept under a key")
             record = (
                 request.idempotency_key,
@@ -196,7 +200,7 @@ class SqlMachine:
                 response_bytes,
                 command.user,
             )
-            keys.store_record(session, *record, run_cleanup=not self._written[0])
+            idempotency.store_record(session, *record, run_cleanup=not self._written[0])
             outcome.may_have_written = True
         outcome.response.previous_version = self._version()
         written, tables = self._written
@@ -364,7 +368,7 @@ def enforce_quota(
         quota_bytes, before_bytes
     ):
         return
-    excess_bytes = after_bytes - keys.stored_bytes(session) - quota_bytes
+    excess_bytes = after_bytes - idempotency.stored_bytes(session) - quota_bytes
     if excess_bytes <= 0:
         return
     limit = f"the database may have {quota_bytes} bytes"

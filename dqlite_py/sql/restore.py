@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 
 import msgpack
 
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import (
     DqliteError,
@@ -35,23 +35,23 @@ from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.replica.scratch import ScratchDirectory
-from dqlite_py.replica.write_turns import InteractiveTransaction
-from dqlite_py.sql import keys, values
+from dqlite_py.replica.storage.scratch import ScratchDirectory
+from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.access import require_write_permission, unpack_caller, wait_for_own_write
 from dqlite_py.sql.admission import tenant_of
-from dqlite_py.sql.clients import PollWhileWaiting
+from dqlite_py.sql.client_liveness import PollWhileWaiting
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.machine import BUG_EXCEPTIONS, SqlOutcome, report_bug
 from dqlite_py.sqlite.replacement import ReplacementSource
-from dqlite_py.sqlite.restore import (
+from dqlite_py.sqlite.user.restore import (
     SQLITE_BUSY,
     UPLOAD_FILE,
     RestoreImage,
     as_restore_errors,
     restore_error,
 )
-from dqlite_py.sqlite.statements import (
+from dqlite_py.sqlite.user.statements import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_ERROR,
     SQLITE_FULL,
@@ -200,7 +200,7 @@ class RestoreService:
         upload.expiry.cancel()
         try:
             upload.verify(request.commit)
-            version = await self._commit(upload, keys.record_owner(state, caller))
+            version = await self._commit(upload, idempotency.record_owner(state, caller))
         finally:
             self._discard(upload_id)
         return pb.RestoreResponse(version=version, received_bytes=upload.size_bytes)
@@ -292,11 +292,11 @@ def _replacement(
     newest = database.last_write_index
     if key:
         fingerprint = upload.digest.digest()
-        if (known := keys.find_record(session, key, fingerprint, user)) is not None:
+        if (known := idempotency.find_record(session, key, fingerprint, user)) is not None:
             return SqlOutcome(
                 pb.ExecuteResponse(), may_have_written=False, original_index=known[0]
             ), None
-        keys.store_record(session, key, newest, fingerprint, b"", user)
+        idempotency.store_record(session, key, newest, fingerprint, b"", user)
     if upload.begin.HasField("expected_version") and upload.begin.expected_version != 2 * newest:
         raise restore_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
     cpu_deadline.start()
@@ -304,9 +304,9 @@ def _replacement(
         raise restore_error(
             SQLITE_ERROR, "the restore was cancelled, or the database was created again"
         )
-    keys.prepare_table_for_copy(session)
+    idempotency.prepare_table_for_copy(session)
     size_bytes = image.copy_server_tables(session)
-    own_bytes = size_bytes - keys.stored_bytes(session)
+    own_bytes = size_bytes - idempotency.stored_bytes(session)
     if 0 < database.quota_bytes < own_bytes and size_bytes > database.size_bytes:
         sizes = f"it needs {own_bytes} bytes, and the database may have {database.quota_bytes}"
         raise restore_error(SQLITE_FULL, f"{sizes}; raise the quota first")

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgpack
 
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import (
@@ -24,13 +24,13 @@ from dqlite_py.errors import (
     PeerFailed,
     RequestTooLarge,
 )
-from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.promise import Promise
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.replica.contract import DatabaseCopy, SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.sql import keys, reads, values
+from dqlite_py.sql import idempotency, unary_query, values
 from dqlite_py.sql.access import (
     APPLIED_INDEX_BYTES,
     ReadFreshness,
@@ -43,8 +43,10 @@ from dqlite_py.sql.access import (
     wait_for_own_write,
 )
 from dqlite_py.sql.admission import SqlAdmission, mark_sql_connection, tenant_of
-from dqlite_py.sql.clients import ClientLiveness
+from dqlite_py.sql.client_liveness import ClientLiveness
+from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX, call_with_connection_state
 from dqlite_py.sql.feed import ChangeFeeds
+from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.machine import (
@@ -53,25 +55,23 @@ from dqlite_py.sql.machine import (
     SqlOutcome,
     request_error,
 )
-from dqlite_py.sql.older_leaders import CONNECTION_STATE_SUFFIX, call_with_connection_state
-from dqlite_py.sql.pieces import ResultStream
 from dqlite_py.sql.restore import RestoreService
-from dqlite_py.sql.short import InlineQueryRunner
+from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.transaction_proxy import TransactionProxy
 from dqlite_py.sql.transactions import LeaderTransactions
 from dqlite_py.sql.vacuum import SubmitCommand, is_vacuum, vacuum_in_steps
 from dqlite_py.sql.writer_shares import Postponed, WriterFairness
-from dqlite_py.sqlite import change_log
-from dqlite_py.sqlite.matching import rewrite_indexed_expressions
-from dqlite_py.sqlite.offered import VirtualTableSource, connect_virtual_tables
 from dqlite_py.sqlite.readers import cancel_with_current_read
-from dqlite_py.sqlite.statements import (
+from dqlite_py.sqlite.user import change_log
+from dqlite_py.sqlite.user.index_rewrite import rewrite_indexed_expressions
+from dqlite_py.sqlite.user.statements import (
     SQLITE_ERROR,
     SQLITE_FULL,
     SQLITE_MISUSE,
     SQLITE_TOOBIG,
     StatementError,
 )
+from dqlite_py.sqlite.user.virtual_tables import VirtualTableSource, connect_virtual_tables
 
 EXECUTE_CALL: Final = "sql.execute"
 INTERRUPT_CALL: Final = "sql.interrupt"
@@ -215,7 +215,10 @@ class SqlService:
         if not self._auth_cache.is_auth_disabled:
             state = await self._auth_cache.committed_state()
             require_write_permission(state, caller, database)
-            sees_rows, user = may_read(state, caller, database), keys.record_owner(state, caller)
+            sees_rows, user = (
+                may_read(state, caller, database),
+                idempotency.record_owner(state, caller),
+            )
         tenant = tenant_of(caller, database)
         cpu_deadline = CpuDeadline(request.timeout_ms, self._limits.write_cpu_s, tenant=tenant.name)
         command = SqlCommand(
@@ -399,10 +402,12 @@ class SqlService:
         )
         require_query_permission(before, caller, request)
         version = self._version(request.database)
-        query = partial(reads.run_short_query, request=request, version=version, tenant=tenant.name)
+        query = partial(
+            unary_query.run_short_query, request=request, version=version, tenant=tenant.name
+        )
         if request.more:
             query = partial(
-                reads.run_query_batch, **query.keywords, limit_s=self._limits.query_cpu_s
+                unary_query.run_query_batch, **query.keywords, limit_s=self._limits.query_cpu_s
             )
         with charged_to(tenant):
             outcome, newest = await self._replica.databases.read(request.database, query)
@@ -476,7 +481,7 @@ class SqlService:
 
         def query(session: SqlConnection) -> pb.QueryResponse | None:
             cpu_deadline.start()
-            return reads.run_buffered_query(
+            return unary_query.run_buffered_query(
                 session,
                 request,
                 version,

@@ -20,12 +20,12 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import values
 from dqlite_py.sql.access import APPLIED_INDEX_BYTES, wait_for_own_write
 from dqlite_py.sql.admission import SqlAdmission, mark_sql_connection
-from dqlite_py.sql.clients import ClientLiveness
+from dqlite_py.sql.client_liveness import ClientLiveness
+from dqlite_py.sql.compat import LegacyLeaderGuard, call_with_connection_state
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.machine import request_error
-from dqlite_py.sql.older_leaders import LegacyLeaderGuard, call_with_connection_state
 from dqlite_py.sql.transactions import BEGIN_CALL, STEP_CALL, rolled_back_response
-from dqlite_py.sqlite.statements import SQLITE_MISUSE, StatementError
+from dqlite_py.sqlite.user.statements import SQLITE_MISUSE, StatementError
 
 _ABORT_TIMEOUT_S: Final = 1.0
 _ROLLBACK: Final = pb.TransactRequest(rollback=pb.TransactRequest.Rollback())

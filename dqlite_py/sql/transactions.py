@@ -13,7 +13,7 @@ from typing import Final
 
 import msgpack
 
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import RevocableGrant
 from dqlite_py.errors import (
     NotLeader,
@@ -25,8 +25,8 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
-from dqlite_py.replica.write_turns import InteractiveTransaction
-from dqlite_py.sql import keys, values
+from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.access import (
     APPLIED_INDEX_BYTES,
     create_write_grant,
@@ -35,7 +35,8 @@ from dqlite_py.sql.access import (
     unpack_caller,
 )
 from dqlite_py.sql.admission import tenant_of
-from dqlite_py.sql.clients import ClientLiveness, PollWhileWaiting
+from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
+from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.machine import (
     BUG_EXCEPTIONS,
@@ -47,10 +48,9 @@ from dqlite_py.sql.machine import (
     report_bug,
     request_error,
 )
-from dqlite_py.sql.older_leaders import CONNECTION_STATE_SUFFIX
 from dqlite_py.sql.writer_shares import WriterFairness
-from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.statements import (
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.statements import (
     SQLITE_ABORT_ROLLBACK,
     SQLITE_INTERNAL,
     SQLITE_MISUSE,
@@ -58,7 +58,7 @@ from dqlite_py.sqlite.statements import (
     StatementError,
     StatementRunner,
 )
-from dqlite_py.sqlite.touched import NO_TABLES, TableSet, union_tables
+from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
 
 BEGIN_CALL: Final = "sql.begin"
 STEP_CALL: Final = "sql.step"
@@ -210,7 +210,7 @@ class LeaderTransactions:
                 may_read(state, identity, begin.database),
                 tenant_of(identity, begin.database),
             )
-            user = keys.record_owner(state, identity)
+            user = idempotency.record_owner(state, identity)
             response = await self._open_transaction(
                 transaction_id, begin, sees_rows, grant, tenant, user
             )
@@ -256,7 +256,9 @@ class LeaderTransactions:
         try:
             if begin.idempotency_key:
                 known = await writer.run(
-                    lambda session: keys.find_record(session, begin.idempotency_key, b"", user)
+                    lambda session: idempotency.find_record(
+                        session, begin.idempotency_key, b"", user
+                    )
                 )
             grant.raise_if_revoked()
             if transaction_id not in self._queued:
@@ -373,7 +375,7 @@ class LeaderTransactions:
                 if transaction.tables is None:
                     machine.stamp_schema_if_changed(session)
                 if transaction.idempotency_key:
-                    keys.store_record(
+                    idempotency.store_record(
                         session,
                         transaction.idempotency_key,
                         database.last_write_index,

@@ -8,8 +8,8 @@ from typing import Final
 import msgpack
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.statements import (
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.statements import (
     DEFAULT_CONNECTION_STATE,
     ExecutionResult,
     Parameters,
@@ -17,7 +17,7 @@ from dqlite_py.sqlite.statements import (
     StatementError,
     Value,
 )
-from dqlite_py.sqlite.touched import TableSet
+from dqlite_py.sqlite.user.table_access import TableSet
 from dqlite_py.system.time_slices import renew_slice
 
 _VALUES_PER_SLICE: Final = 1000

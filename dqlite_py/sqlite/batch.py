@@ -18,7 +18,7 @@ from dqlite_py.errors import (
     StatementFailed,
     TransactionEnded,
 )
-from dqlite_py.sqlite import uncommitted
+from dqlite_py.sqlite import transaction_memory
 from dqlite_py.sqlite.connections import translate_error
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, OutOfMemory, roll_back_transaction
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
@@ -134,7 +134,7 @@ class BatchRunner:
                 if not done:
                     self._undo(frames)
                     restore(start)
-                uncommitted.release_frames(self._wal)
+                transaction_memory.release_frames(self._wal)
             if done:
                 return results
 
@@ -154,7 +154,7 @@ class BatchRunner:
         wal = self._wal
         # The WAL has an overflow file.
         if not wal.commit_sizes[frame] and self._max_memory_frames != NO_LIMIT:
-            uncommitted.account_frames(wal, first, frame + 1)
+            transaction_memory.account_frames(wal, first, frame + 1)
         recent = slice(max(first, frame + 1 - BUDGET_CHECK_INTERVAL_FRAMES), frame + 1)
         pages = wal.commit_sizes[frame] or max(wal.page_numbers[recent])
         refusal = budget.check_usage((frame + 1 - first) * wal.page_size, pages * wal.page_size)
@@ -205,13 +205,13 @@ class BatchRunner:
         finally:
             if done:
                 self._wal.frame_limit = NO_LIMIT
-                uncommitted.release_frames(self._wal)
+                transaction_memory.release_frames(self._wal)
             else:
                 self.rollback()
 
     def rollback(self) -> None:
         """Roll back the interactive transaction."""
-        uncommitted.release_frames(self._wal)
+        transaction_memory.release_frames(self._wal)
         self._wal.frame_limit = NO_LIMIT
         roll_back_transaction(self._connection)
 

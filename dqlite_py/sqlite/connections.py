@@ -21,7 +21,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.sqlite.supervisor import OutOfMemory
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
-from dqlite_py.vfs.sums import DamagedPageError
+from dqlite_py.vfs.checksums import DamagedPageError
 from dqlite_py.vfs.wal import VirtualWalVFS
 
 SQLITE_VERSION: Final[str] = apsw.sqlite_lib_version()

@@ -32,6 +32,14 @@ from dqlite_py.sqlite.replacement import (
 )
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
+from dqlite_py.vfs.checksums import DamagedPageError, PageChecksums
+from dqlite_py.vfs.file_header import (
+    DATABASE_HEADER_BYTES,
+    empty_database_image,
+    enforces_foreign_keys,
+    page_count_from_header,
+    page_size_from_header,
+)
 from dqlite_py.vfs.frames import (
     FrameBatch,
     LargeCommit,
@@ -44,15 +52,7 @@ from dqlite_py.vfs.frames import (
     prune_superseded_pages,
     roll_back_frames,
 )
-from dqlite_py.vfs.genesis import (
-    DATABASE_HEADER_BYTES,
-    empty_database_image,
-    enforces_foreign_keys,
-    page_count_from_header,
-    page_size_from_header,
-)
 from dqlite_py.vfs.overflow import WalOverflow
-from dqlite_py.vfs.sums import DamagedPageError, PageChecksums
 from dqlite_py.vfs.wal import (
     CHECKPOINT_LOCK,
     LOST_PAGE,

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
 from dqlite_py.errors import DiskFull, RequestTooLarge
+from dqlite_py.vfs.file_header import empty_database_image, page_count_from_header
 from dqlite_py.vfs.frames import FrameBatch, inject_frames
-from dqlite_py.vfs.genesis import empty_database_image, page_count_from_header
 from dqlite_py.vfs.wal import VirtualWal, WalIndex
 
 ReplacementSource: TypeAlias = Callable[[int], Iterable[bytes]]

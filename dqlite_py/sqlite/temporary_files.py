@@ -15,7 +15,7 @@ import apsw
 from dqlite_py.seams import Disk, DiskFile
 from dqlite_py.sqlite.scratch_vfs import UnlockedFile
 from dqlite_py.system.time_slices import renew_slice
-from dqlite_py.vfs.sums import PageChecksums
+from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.wal import MainFileOpener, VirtualWal, VirtualWalVFS
 
 MAX_TEMPORARY_BYTES: Final = 4 << 30  # of all temporary files of one database

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from dqlite_py.pb.admin_pb2 import BackupDestination, DescribeResponse
-from dqlite_py.status.wording import format_duration
+from dqlite_py.status.formatting import format_duration
 from dqlite_py.system.escaping import printable
 
 ACCESS_REMEDY: Final = "check that the destination is reachable, writable and not full"

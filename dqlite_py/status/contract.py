@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.dispatch import CallDispatcher
 from dqlite_py.api.routes import CallContext, Route
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.records import dataclass

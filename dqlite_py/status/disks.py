@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from dqlite_py.pb.admin_pb2 import DescribeResponse, DiskSpace
-from dqlite_py.status.wording import format_size
+from dqlite_py.status.formatting import format_size
 
 LOW_DISK_REMEDY: Final = "free space on that disk, or delete data (see docs/disk-space.md)"
 # A disk is low below this multiple of its SQL floor. The alert DiskNearlyFull uses the same.

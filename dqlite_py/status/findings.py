@@ -20,7 +20,7 @@ from dqlite_py.status.disks import (
     is_low_on_space,
     is_too_full_for_puts,
 )
-from dqlite_py.status.wording import (
+from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
     NO_CONNECTION_REASON,
     NO_SUCH_HOST_REASON,

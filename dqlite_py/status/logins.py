@@ -14,9 +14,9 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
-from dqlite_py.api.status import grpc_status_of
-from dqlite_py.api.web_callers import HttpAuthenticator
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.api.error_codes import grpc_status_of
+from dqlite_py.api.http_auth import HttpAuthenticator
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import AuthNotEnabled
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import InvalidSetting, TooManyRequests

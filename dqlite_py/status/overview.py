@@ -17,7 +17,7 @@ from dqlite_py.errors import DqliteError, PeerFailed, PeerUnreachable
 from dqlite_py.replica.replica import Replica
 from dqlite_py.status import report
 from dqlite_py.status.contract import REPORT_PEER_CALL
-from dqlite_py.status.figures import ClusterDashboard
+from dqlite_py.status.dashboard import ClusterDashboard
 from dqlite_py.status.findings import (
     ClusterView,
     UnreachableServer,
@@ -25,9 +25,9 @@ from dqlite_py.status.findings import (
     diagnose_cluster,
     member_name,
 )
+from dqlite_py.status.formatting import PEER_UNREACHABLE_REASON
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import SAMPLE_INTERVAL_S
-from dqlite_py.status.wording import PEER_UNREACHABLE_REASON
 
 REPORT_TIMEOUT_S: Final = 2.0
 CACHE_TTL_S: Final = 1.0  # requests within this time share one result

@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import parse_qs
 
 from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
+from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.web import (
     JSON_CONTENT_TYPE,
     MAX_PAGE_BODY_BYTES,
@@ -17,16 +18,15 @@ from dqlite_py.api.web import (
     error_page,
     send_page,
 )
-from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.status.browser import DataBrowser
 from dqlite_py.status.contract import (
     STATUS_PAGE_ALIAS,
     STATUS_PAGE_PATH,
     STATUS_PATH_PREFIX,
     StatusDependencies,
 )
+from dqlite_py.status.data_browser import DataBrowser
 from dqlite_py.status.logins import StatusPageLogins
 from dqlite_py.status.overview import OverviewCollector
 

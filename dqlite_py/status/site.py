@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.web import PathHandler
-from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.auth.service import AuthService
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.http.web import WebRequest, WebResponse

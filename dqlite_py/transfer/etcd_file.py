@@ -20,7 +20,7 @@ from typing import IO, Final
 import apsw
 from google.protobuf.message import DecodeError
 
-from dqlite_py.backup import archive
+from dqlite_py.backup import snapshot_file
 from dqlite_py.kv import leases, store
 from dqlite_py.pb import kv_pb2, lease_pb2
 from dqlite_py.transfer import etcd_auth, keyspace
@@ -72,7 +72,7 @@ def unzip_if_needed(path: str, directory: str) -> str:
             return path
         extracted = os.path.join(directory, "unzipped.db")
         with open(extracted, "wb") as target:
-            archive.write_with_periodic_sync(target, _zipped_chunks(path, file))
+            snapshot_file.write_with_periodic_sync(target, _zipped_chunks(path, file))
     return extracted
 
 
@@ -88,7 +88,7 @@ def _zipped_chunks(path: str, file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _only_snapshot(path: str, zipped: zipfile.ZipFile) -> zipfile.ZipInfo:
-    if archive.MANIFEST_NAME in zipped.namelist():
+    if snapshot_file.MANIFEST_NAME in zipped.namelist():
         raise TransferRefused(
             reason=f"{path} is a dqlite-py snapshot and needs no import: "
             f"start the first server with --cluster-init --restore {path}"
@@ -130,8 +130,8 @@ def open_snapshot(
     """
     name = name or path
     with _open(path, name) as file:
-        head = file.read(len(archive.SQLITE_MAGIC))
-        if head == archive.SQLITE_MAGIC:
+        head = file.read(len(snapshot_file.SQLITE_MAGIC))
+        if head == snapshot_file.SQLITE_MAGIC:
             remedy = (
                 "`dqlite-py import kine` takes k3s's"
                 if name == path

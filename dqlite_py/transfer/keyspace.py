@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 from dqlite_py.auth import tables
-from dqlite_py.backup import archive, encryption
+from dqlite_py.backup import encryption, snapshot_file
 from dqlite_py.backup.scratch import temporary_directory
 from dqlite_py.errors import StartRefused
 from dqlite_py.kv import compaction, leases, store
 from dqlite_py.pb import kv_pb2
-from dqlite_py.replica.catalog import PRIMARY_DATABASE
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.version import PRODUCT_VERSION
 
 REVISION_LIMIT: Final = (
@@ -100,7 +100,7 @@ def work_directory(path: str) -> Iterator[str]:
 def create_keyspace(folder: str) -> Iterator[apsw.Connection]:
     """Yield a new, empty keyspace in a directory. Call ``save_snapshot`` after the block."""
     path = _path(folder)
-    archive.create_database(path)
+    snapshot_file.create_database(path)
     session = apsw.Connection(path)
     try:
         # Only the snapshot must be durable. But with much unsynced data on the disk, the fsync of a
@@ -199,8 +199,10 @@ def summarize(session: apsw.Connection) -> KeyspaceSummary:
 
 def save_snapshot(folder: str, path: str) -> None:
     """Write the keyspace that ``create_keyspace`` built to ``path``, as a cluster snapshot."""
-    origin = archive.SnapshotOrigin(PRODUCT_VERSION, 0, 0, 0, time.time())
-    archive.write_snapshot(path, origin, [archive.DatabaseSource(PRIMARY_DATABASE, _path(folder))])
+    origin = snapshot_file.SnapshotOrigin(PRODUCT_VERSION, 0, 0, 0, time.time())
+    snapshot_file.write_snapshot(
+        path, origin, [snapshot_file.DatabaseSource(PRIMARY_DATABASE, _path(folder))]
+    )
 
 
 # --- export ---------------------------------------------------------------------------------------
@@ -213,7 +215,7 @@ def open_from_snapshot(
     ``identity_files`` hold the private keys for an encrypted snapshot.
     """
     path, identities = _path(folder), encryption.load_identities(identity_files)
-    with archive.SnapshotFileReader(snapshot, identities, scratch_dir=folder) as file:
+    with snapshot_file.SnapshotFileReader(snapshot, identities, scratch_dir=folder) as file:
         file.extract(file.manifest.databases[0], path)
     session = apsw.Connection(path)
     try:

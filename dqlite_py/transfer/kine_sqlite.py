@@ -12,8 +12,8 @@ from urllib.parse import quote
 
 import apsw
 
-from dqlite_py.backup import archive
-from dqlite_py.replica.space import NO_SPACE_ERRNOS
+from dqlite_py.backup import snapshot_file
+from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS
 from dqlite_py.transfer import etcd_file, keyspace, kine
 from dqlite_py.transfer.keyspace import ProgressCallback, TransferRefused
 from dqlite_py.transfer.kine import REVISIONS_QUERY, ExportedRow, KineRow, require_known_columns
@@ -138,7 +138,7 @@ def copy_database(path: str, directory: str) -> str:
     for ending in ("", "-wal", "-journal"):
         if not ending or os.path.exists(path + ending):
             with open(path + ending, "rb") as source, open(copy + ending, "wb") as target:
-                archive.write_with_periodic_sync(
+                snapshot_file.write_with_periodic_sync(
                     target, iter(partial(source.read, _CHUNK_BYTES), b"")
                 )
     after = os.stat(path)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import lz4.block
 
 from dqlite_py.errors import DiskFull, InvariantBroken
-from dqlite_py.vfs.sums import page_checksum
+from dqlite_py.vfs.checksums import page_checksum
 from dqlite_py.vfs.wal import (
     CHECKPOINT_LOCK,
     FIRST_READ_LOCK,

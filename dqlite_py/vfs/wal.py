@@ -28,8 +28,8 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
+from dqlite_py.vfs.checksums import DamagedPageError, PageChecksums
 from dqlite_py.vfs.overflow import WalOverflow
-from dqlite_py.vfs.sums import DamagedPageError, PageChecksums
 
 BASE_VFS = "unix-excl"
 MainFileOpener = Callable[[Any, list[int]], apsw.VFSFile]

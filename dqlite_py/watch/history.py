@@ -13,9 +13,14 @@ from dqlite_py.errors import (
     ReadOvertaken,
     TooManyRequests,
 )
-from dqlite_py.kv import plain_rows, store
-from dqlite_py.kv.encoded import VARINT_TABLE, VARINT_TABLE_SIZE, encode_key_value, field_header
-from dqlite_py.kv.plain_rows import EncodedHistoryRows
+from dqlite_py.kv import bulk_encoding, store
+from dqlite_py.kv.bulk_encoding import EncodedHistoryRows
+from dqlite_py.kv.range_encoding import (
+    VARINT_TABLE,
+    VARINT_TABLE_SIZE,
+    encode_key_value,
+    field_header,
+)
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, OPEN_RANGE_END, TOMBSTONE_BIT
 from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.contract import SqlConnection
@@ -118,7 +123,7 @@ class HistoryReader:
         Returns None if a row is too large or unusual for that; the caller then uses
         ``read_events``.
         """
-        return plain_rows.encode_watch_events(
+        return bulk_encoding.encode_watch_events(
             session, (watch_filter.key, watch_filter.range_end), first_id, end_id, limit=limit
         )
 

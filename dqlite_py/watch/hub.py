@@ -16,7 +16,7 @@ from typing import TypeVar
 from dqlite_py.errors import ServerStopped
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.store import NEVER_COMPACTED, OPEN_RANGE_END
-from dqlite_py.loop.askers import CURRENT_CLIENT
+from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import ReplicaPort, SqlConnection
@@ -35,7 +35,6 @@ from dqlite_py.watch.history import (
     read_bulk_event_chunk,
     read_event_chunk,
 )
-from dqlite_py.watch.spans import WatcherGroup, WatcherIndex
 from dqlite_py.watch.stream import (
     AuthorizeWatch,
     OutboxLimit,
@@ -44,6 +43,7 @@ from dqlite_py.watch.stream import (
     WatchStream,
     allow_all_watches,
 )
+from dqlite_py.watch.watcher_index import WatcherGroup, WatcherIndex
 
 T = TypeVar("T")
 

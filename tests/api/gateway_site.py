@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gateway import JsonGateway
+from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.routes import Access, CallContext, SendResponse, make_route, routes_by_path
-from dqlite_py.api.status import Code
-from dqlite_py.api.web_callers import HttpAuthenticator
 from dqlite_py.errors import LeaseNotFound
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc

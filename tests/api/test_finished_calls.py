@@ -7,15 +7,15 @@ from functools import partial
 
 import pytest
 
-from dqlite_py.api.calls import (
+from dqlite_py.api.dispatch import (
     DEFAULT_OBSERVING,
     DEFRAGMENT_PATH,
     MAX_SLOW_CALL_LOGS_PER_S,
     SNAPSHOT_PATH,
     CallDispatcher,
 )
+from dqlite_py.api.error_codes import Code
 from dqlite_py.api.routes import Access, Route, make_route
-from dqlite_py.api.status import Code
 from dqlite_py.config import ObservabilityConfig, load
 from dqlite_py.errors import KeyNotFound
 from dqlite_py.http.grpc.service import GrpcError
@@ -114,7 +114,7 @@ def test_slow_call_logging_is_rate_limited_but_counting_is_not(
     calls = counted()
     with caplog.at_level(logging.WARNING):
         for now_s in (7.0, 7.9, 8.0):
-            monkeypatch.setattr("dqlite_py.api.calls.monotonic", partial(float, now_s))
+            monkeypatch.setattr("dqlite_py.api.dispatch.monotonic", partial(float, now_s))
             for _ in range(MAX_SLOW_CALL_LOGS_PER_S - 1):
                 call(calls, READ, taken_s=1.0)
     assert len(caplog.records) == MAX_SLOW_CALL_LOGS_PER_S + MAX_SLOW_CALL_LOGS_PER_S - 1

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gateway import METHOD_BY_URL_PATH
-from dqlite_py.api.status import Code
 from dqlite_py.api.web import ANY_ORIGIN, WebApp
 from dqlite_py.errors import Compacted, LeaseNotFound, NoLeader, NoSpace
 from tests.api.gateway_site import KEY, Site, with_site

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from dqlite_py.api.status import Code
+from dqlite_py.api.error_codes import Code
 from dqlite_py.http.web import BodyReadError
 from tests.api.gateway_site import Site, with_site
 from tests.kit.fake_transport import settle

@@ -11,8 +11,10 @@ import grpc.aio
 import pytest
 
 from dqlite_py.api import cluster, health, kv, lease, maintenance
-from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.error_codes import STATUS_BY_ERROR, Code
 from dqlite_py.api.header import HeaderFiller
+from dqlite_py.api.listeners import ClientPortServer
 from dqlite_py.api.routes import (
     Access,
     CallContext,
@@ -21,13 +23,11 @@ from dqlite_py.api.routes import (
     make_route,
     routes_by_path,
 )
-from dqlite_py.api.serving import ClientPortServer
-from dqlite_py.api.status import STATUS_BY_ERROR, Code
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import DqliteError, LeaseNotFound, StartRefused, StatementFailed
 from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.kv.encoded import EncodedRangeResponse
+from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.pb import health_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.sqlite.supervisor import OutOfMemory

@@ -10,15 +10,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from dqlite_py.api.calls import CallDispatcher
-from dqlite_py.api.pages import HealthPages
+from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.health_pages import HealthPages
+from dqlite_py.api.listeners import HttpServer
 from dqlite_py.api.routes import Access, make_route
-from dqlite_py.api.serving import HttpServer
 from dqlite_py.api.web import WebApp
 from dqlite_py.errors import LeaderChanged, ReadInterrupted, StartRefused
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.http.web import BodyReadError
-from dqlite_py.metrics.durations import Histogram
+from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import CONTENT_TYPE, MetricsRegistry
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.server.ports import LazySqlHttpHandler
@@ -265,10 +265,12 @@ def test_a_taken_port_is_refused_in_one_line() -> None:
 def test_sql_over_http_returns_503_if_its_modules_were_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setitem(sys.modules, "dqlite_py.api.rqlite", None)  # makes the import fail
+    monkeypatch.setitem(
+        sys.modules, "dqlite_py.api.sql_http.handler", None
+    )  # makes the import fail
     pages = LazySqlHttpHandler({}, Mock(), Mock(), 1000)
     with pytest.raises(BodyReadError) as refused:
         asyncio.run(pages(request("/db/execute"), RecordedAnswer()))
     assert refused.value.status == 503
-    assert "dqlite_py.api.rqlite" in refused.value.reason
+    assert "dqlite_py.api.sql_http.handler" in refused.value.reason
     assert "restart" in refused.value.reason

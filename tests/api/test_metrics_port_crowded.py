@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from dqlite_py.api.serving import MAX_HTTP_CONNECTIONS, HttpServer
+from dqlite_py.api.listeners import MAX_HTTP_CONNECTIONS, HttpServer
 from dqlite_py.api.web import PageResponse, QueryParams, WebApp
 from tests.http.test_client_port_stop import failed
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from dqlite_py.api.serving import HttpServer
+from dqlite_py.api.listeners import HttpServer
 from tests.http.test_client_port_stop import failed, no_page
 from tests.kit.pki import Authority
 

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals, tables
-from dqlite_py.auth.book import AuthCache
+from dqlite_py.auth.cache import AuthCache
 from dqlite_py.kv.commands import (
     KvCommand,
     KvCommandKind,
@@ -202,7 +202,7 @@ def test_a_database_without_auth_tables_has_no_users(tmp_path: Path) -> None:
 def test_a_request_times_out_if_the_reload_takes_too_long(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dqlite_py.auth.book.RELOAD_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("dqlite_py.auth.cache.RELOAD_TIMEOUT_S", 0.01)
     member.book.on_applied(b"unknown!")
 
     async def wait() -> None:

@@ -11,7 +11,7 @@ from dqlite_py.auth import refusals
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv import leases, ranges
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.kv.encoded import EncodedRangeResponse, LazyRangeResponse
+from dqlite_py.kv.range_encoding import EncodedRangeResponse, LazyRangeResponse
 from dqlite_py.lease.service import LeaseStore
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_auth import SingleAuth

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from dqlite_py.lease.service import LeaseStore
-from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.replica.read_turns import ReadScheduler
+from dqlite_py.replica.storage.read_scheduler import ReadScheduler
 from tests.kit.loop import run_virtual
 from tests.kit.single_auth import SingleAuth
 

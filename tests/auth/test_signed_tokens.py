@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
+from dqlite_py.auth.jwt_tokens import InvalidSigningKey, JwtTokens, load_signing_keys
 from dqlite_py.auth.refusals import InvalidAuthToken, VerifyOnlyKey
-from dqlite_py.auth.signed_tokens import InvalidSigningKey, JwtTokens, load_signing_keys
 from dqlite_py.auth.state import Caller
 from tests.kit.pki import Authority
 

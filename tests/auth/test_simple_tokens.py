@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals, tables
-from dqlite_py.auth.book import store_token_request
+from dqlite_py.auth.cache import store_token_request
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv.commands import ExpireTokensRequest, KvCommand, KvCommandKind, encode_command
 from dqlite_py.pb import rpc_pb2 as rpc

@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 
 from dqlite_py.backup import segments, storage
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotManifest
 from dqlite_py.backup.inventory import BackupLister, format_time
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.segments import ArchiveSegment
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest
 from tests.kit.processes import ServerProcess, eventually
 
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pyrage
 
-from dqlite_py.backup import archive, storage
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from tests.backup.test_archive import ORIGIN, keyspace, table
 
@@ -70,9 +70,11 @@ class Model:
         try:
             with self._faults(self._random):
                 if origin is None:
-                    archive.delete_snapshot(path)
+                    snapshot_file.delete_snapshot(path)
                 else:
-                    archive.write_snapshot(path, origin, self._sources, self._tick, recipients)
+                    snapshot_file.write_snapshot(
+                        path, origin, self._sources, self._tick, recipients
+                    )
             allowed = [origin]
             self._may_lack_sidecar.discard(name)
         except (SnapshotRefused, Crash):
@@ -87,8 +89,8 @@ class Model:
 
     def _check_without_key(self, name: str, path: str, origin: SnapshotOrigin) -> None:
         try:
-            assert archive.read_summary(path).origin == origin
-            archive.verify_stored_snapshot(path)
+            assert snapshot_file.read_summary(path).origin == origin
+            snapshot_file.verify_stored_snapshot(path)
         except KeyRequired:
             assert name in self._may_lack_sidecar
 

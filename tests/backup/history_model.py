@@ -17,23 +17,23 @@ from typing import Any, NamedTuple
 
 import apsw
 
-from dqlite_py.backup import archive, folder, segments
-from dqlite_py.backup.archive import DatabaseSource, SnapshotManifest, SnapshotOrigin
-from dqlite_py.backup.coverage import (
+from dqlite_py.backup import segments, snapshot_file, snapshot_names
+from dqlite_py.backup.encryption import NO_RECIPIENTS
+from dqlite_py.backup.segment_builder import (
     COMMIT_TIME_PRECISION_S,
     CommitSample,
     CommitSamples,
     SegmentBuilder,
 )
-from dqlite_py.backup.encryption import NO_RECIPIENTS
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
 from dqlite_py.kv import store
 from dqlite_py.kv.commands import KvEntryMetadata, encode_kv_metadata
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica import entries
+from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
 
-ETCD, PAGE = 1, archive.PAGE_BYTES
+ETCD, PAGE = 1, snapshot_file.PAGE_BYTES
 START_MS = 1_780_000_000_000
 FIRST_REVISION = 1000
 # SQLite stores these in two and six bytes, as it does every value that replaces them.
@@ -44,7 +44,7 @@ _REVISION_MARK, _WRITE_MARK = 0x7EED, 1 << 40
 def _template() -> bytes:
     with tempfile.TemporaryDirectory() as scratch:
         path = Path(scratch, "etcd")
-        archive.create_database(str(path))
+        snapshot_file.create_database(str(path))
         connection: Any = apsw.Connection(str(path))
         with closing(connection), connection:
             store.create_tables(connection)
@@ -108,7 +108,7 @@ class History:
             member.builder = SegmentBuilder(member.samples, 1, 1, None)
         self._sample()
         self._upload(self._members[0])
-        self.save(folder.BASE_PREFIX, trigger="base")
+        self.save(snapshot_names.BASE_PREFIX, trigger="base")
 
     def run(self, steps: int) -> History:
         """Take random steps, and then archive what is left."""
@@ -238,7 +238,7 @@ class History:
         if self._rng.random() < 0.3:  # its log no longer reaches back to the archive
             member.builder = SegmentBuilder(member.samples, len(self.log), self.log[-1].term, None)
             self._upload(member)
-            self.save(folder.BASE_PREFIX, trigger="base")
+            self.save(snapshot_names.BASE_PREFIX, trigger="base")
             return
         tail = max(self._stored, key=lambda s: (s.last_index, s.period.until_ms if s.period else 0))
         until_ms = tail.period.until_ms if tail.period else None
@@ -254,7 +254,7 @@ class History:
     def save_scheduled(self, *, stale: bool = False) -> Path:
         """Write a scheduled snapshot, a minute or more after the previous one as cron would."""
         self.now_ms = self._scheduled_ms = max(self.now_ms, self._scheduled_ms + 60_000)
-        return self.save(folder.SCHEDULED_PREFIX, trigger="schedule", stale=stale)
+        return self.save(snapshot_names.SCHEDULED_PREFIX, trigger="schedule", stale=stale)
 
     def save(self, name: str, *, trigger: str = "", stale: bool = False) -> Path:
         """Write a snapshot of the present or, if ``stale``, of some earlier state."""
@@ -262,14 +262,14 @@ class History:
         position = index, self.log[index - 1].term, self.now_ms / 1000
         origin = SnapshotOrigin("", self.cluster_id, *position, stale=stale, trigger=trigger)
         series, unix_s = (
-            folder.series_prefix(name, self._rng.choice(self._members).name),
+            snapshot_names.series_prefix(name, self._rng.choice(self._members).name),
             origin.unix_time_s,
         )
-        while (path := self.place / folder.format_file_name(series, unix_s)).exists():
+        while (path := self.place / snapshot_names.format_file_name(series, unix_s)).exists():
             unix_s += 1
         with tempfile.NamedTemporaryFile() as file:
             Path(file.name).write_bytes(self.states[index].image())
-            archive.write_snapshot(
+            snapshot_file.write_snapshot(
                 str(path), origin, [DatabaseSource("etcd", file.name, creation_index=ETCD)]
             )
         return path

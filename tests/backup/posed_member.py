@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.backup import archive, storage
-from dqlite_py.backup.archive import DatabaseSource, SnapshotManifest, SnapshotOrigin
+from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.backup.health import BackupHealth, DestinationHealth
 from dqlite_py.backup.service import BackupService
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
 from dqlite_py.config import MemberConfig, SnapshotConfig
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica.cluster_time import ClusterTimeReading
+from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from tests.kit.loop import run_virtual
 
 CLUSTER = 7
@@ -28,8 +28,8 @@ NOON_S = datetime(2026, 6, 1, 12, 0).timestamp()
 def write_empty_snapshot(path: Path | str, origin: SnapshotOrigin) -> SnapshotManifest:
     """Write a valid snapshot of an empty keyspace."""
     with tempfile.TemporaryDirectory() as scratch:
-        archive.create_database(f"{scratch}/etcd")
-        return archive.write_snapshot(
+        snapshot_file.create_database(f"{scratch}/etcd")
+        return snapshot_file.write_snapshot(
             str(path), origin, [DatabaseSource("etcd", f"{scratch}/etcd")]
         )
 
@@ -88,7 +88,7 @@ class PosedMember:
         health = BackupHealth()
 
         async def inline(work: Callable[[Any], Any], _stalled_s: float | None = None) -> Any:
-            return work(archive.ignore_progress)  # virtual time would not wait for a thread
+            return work(snapshot_file.ignore_progress)  # virtual time would not wait for a thread
 
         async def main() -> None:
             member: Any = self
@@ -110,7 +110,10 @@ class PosedMember:
 
 def fail_first_listings(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     """Make the next ``count`` listings of any destination fail."""
-    files_in, failures = storage.list_files, [archive.SnapshotRefused(reason="no response")] * count
+    files_in, failures = (
+        storage.list_files,
+        [snapshot_file.SnapshotRefused(reason="no response")] * count,
+    )
 
     def unreachable(place: str) -> list[tuple[str, int]]:
         if failures:

@@ -14,8 +14,8 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.backup import archive
-from dqlite_py.backup.archive import (
+from dqlite_py.backup import snapshot_file
+from dqlite_py.backup.snapshot_file import (
     DatabaseSource,
     SnapshotFileReader,
     SnapshotManifest,
@@ -32,7 +32,7 @@ ORIGIN = SnapshotOrigin("1.2.3", 0xABC, index=70, term=3, unix_time_s=1_700_000_
 
 def keyspace(path: Path, revisions: int = 5) -> DatabaseSource:
     """Make a keyspace with the key ``a`` at each revision from 2 on."""
-    archive.create_database(str(path))
+    snapshot_file.create_database(str(path))
     connection = apsw.Connection(str(path))
     store.create_tables(connection)
     for revision in range(2, revisions + 1):
@@ -44,7 +44,7 @@ def keyspace(path: Path, revisions: int = 5) -> DatabaseSource:
 
 
 def table(path: Path, rows: int, name: str = "app") -> DatabaseSource:
-    archive.create_database(str(path))
+    snapshot_file.create_database(str(path))
     connection = sqlite3.connect(path)
     connection.execute("CREATE TABLE t(n INTEGER, text TEXT)")
     connection.executemany("INSERT INTO t VALUES(?, ?)", ((n, f"row {n}") for n in range(rows)))
@@ -56,7 +56,7 @@ def table(path: Path, rows: int, name: str = "app") -> DatabaseSource:
 @pytest.fixture
 def saved(tmp_path: Path) -> Path:
     found = [table(tmp_path / "app", 50_000), keyspace(tmp_path / "etcd")]
-    archive.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, found)
+    snapshot_file.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, found)
     return tmp_path / "saved.zip"
 
 
@@ -95,7 +95,7 @@ def test_unzip_verifies_it(saved: Path) -> None:
 def test_any_name_is_a_safe_path(tmp_path: Path, name: str) -> None:
     path = str(tmp_path / "saved.zip")
     found = [keyspace(tmp_path / "etcd"), table(tmp_path / "x", 1, name)]
-    member = archive.write_snapshot(path, ORIGIN, found).databases[1].zip_entry_name
+    member = snapshot_file.write_snapshot(path, ORIGIN, found).databases[1].zip_entry_name
     assert member.startswith("sql/")
     assert "/" not in member.removeprefix("sql/")
     with zipfile.ZipFile(path) as file:
@@ -171,19 +171,23 @@ def test_a_manifest_must_name_databases_once(saved: Path) -> None:
 def test_only_complete_databases_are_saved(tmp_path: Path) -> None:
     path, etcd = str(tmp_path / "saved.zip"), keyspace(tmp_path / "etcd")
     with pytest.raises(SnapshotRefused, match="etcd"):
-        archive.write_snapshot(path, ORIGIN, [table(tmp_path / "app", 1)])
+        snapshot_file.write_snapshot(path, ORIGIN, [table(tmp_path / "app", 1)])
     (tmp_path / "text").write_text("SQLite?")
     with pytest.raises(SnapshotRefused, match="SQLite"):
-        archive.write_snapshot(path, ORIGIN, [etcd, DatabaseSource("text", str(tmp_path / "text"))])
+        snapshot_file.write_snapshot(
+            path, ORIGIN, [etcd, DatabaseSource("text", str(tmp_path / "text"))]
+        )
     with pytest.raises(SnapshotRefused, match=r"absent.*No such file"):
-        archive.write_snapshot(
+        snapshot_file.write_snapshot(
             path, ORIGIN, [etcd, DatabaseSource("absent", str(tmp_path / "absent"))]
         )
     open_elsewhere = sqlite3.connect(tmp_path / "app")
     open_elsewhere.execute("INSERT INTO t VALUES(1, 'x')")
     open_elsewhere.commit()
     with pytest.raises(SnapshotRefused, match="in use"):
-        archive.write_snapshot(path, ORIGIN, [etcd, DatabaseSource("app", str(tmp_path / "app"))])
+        snapshot_file.write_snapshot(
+            path, ORIGIN, [etcd, DatabaseSource("app", str(tmp_path / "app"))]
+        )
     open_elsewhere.close()
     assert not list(tmp_path.glob("saved*"))
 
@@ -192,7 +196,7 @@ def test_an_older_file_stays_until_the_new_one_is_complete(saved: Path) -> None:
     before = saved.read_bytes()
 
     with pytest.raises(SnapshotRefused):
-        archive.store_chunks(str(saved), [before[:-100]])
+        snapshot_file.store_chunks(str(saved), [before[:-100]])
     assert saved.read_bytes() == before
     assert not saved.with_name("saved.zip.part").exists()
 
@@ -286,18 +290,18 @@ def test_writers_of_one_file_exclude_each_other(saved: Path) -> None:
     def others() -> Iterator[bytes]:
         yield old[:100]
         with pytest.raises(SnapshotRefused, match="process"):
-            archive.store_bytes(str(saved), [b"mine"])
+            snapshot_file.store_bytes(str(saved), [b"mine"])
         assert saved.read_bytes() == old
         yield old[100:]
 
-    archive.store_chunks(str(saved), others())
+    snapshot_file.store_chunks(str(saved), others())
     assert saved.read_bytes() == old
     assert [path.name for path in saved.parent.iterdir() if path.suffix == ".part"] == []
 
 
 def test_the_temporary_file_of_a_killed_process_is_reused(saved: Path) -> None:
     Path(f"{saved}.part").write_bytes(bytes(1 << 20))
-    archive.store_bytes(str(saved), [b"new"])
+    snapshot_file.store_bytes(str(saved), [b"new"])
     assert saved.read_bytes() == b"new"
 
 
@@ -323,6 +327,6 @@ def test_a_manifest_without_lineage_fields_has_the_defaults(saved: Path) -> None
     for name in ("stale", "trigger", "parent_id", "branch_index"):
         del fields[name]
     assert SnapshotManifest.from_json(json.dumps(fields)).origin == ORIGIN
-    assert archive.read_summary(str(saved)) == archive.SnapshotSummary(
+    assert snapshot_file.read_summary(str(saved)) == snapshot_file.SnapshotSummary(
         ORIGIN, 5, ("etcd", "app"), False
     )

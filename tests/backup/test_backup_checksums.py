@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import archive
-from dqlite_py.backup.archive import SnapshotRefused
+from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.restore import restore_data_dir
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.journal import base_index
-from dqlite_py.journal.sums_file import ChecksumFile
+from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.system.disk import OsDisk
-from dqlite_py.vfs.sums import StreamingChecksums
+from dqlite_py.vfs.checksums import StreamingChecksums
 from tests.backup.test_archive import keyspace, table
 from tests.backup.test_restore import ORIGIN, beginning
 
@@ -23,24 +23,24 @@ def test_a_copy_that_was_damaged_before_it_is_packed_makes_no_snapshot(tmp_path:
     source = table(tmp_path / "app", 10)
     image = bytearray(Path(source.path).read_bytes())
     sources = [keyspace(tmp_path / "etcd"), replace(source, sha256=sha256(image).digest())]
-    archive.write_snapshot(str(tmp_path / "sound.zip"), ORIGIN, sources)
+    snapshot_file.write_snapshot(str(tmp_path / "sound.zip"), ORIGIN, sources)
     image[-1] ^= 1
     Path(source.path).write_bytes(image)
     with pytest.raises(SnapshotRefused, match="was damaged"):
-        archive.write_snapshot(str(tmp_path / "damaged.zip"), ORIGIN, sources)
+        snapshot_file.write_snapshot(str(tmp_path / "damaged.zip"), ORIGIN, sources)
     assert not (tmp_path / "damaged.zip").exists()
 
 
 def test_every_page_of_a_restored_cluster_has_a_checksum(tmp_path: Path) -> None:
     snapshot, disk = str(tmp_path / "saved.zip"), OsDisk()
-    archive.write_snapshot(
+    snapshot_file.write_snapshot(
         snapshot, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)]
     )
     restore_data_dir(snapshot, str(tmp_path / "data"), disk, beginning())
     paths = list(tmp_path.glob("data/db/1/*.sqlite"))
     assert len(paths) == 2
     for path in paths:
-        expected = StreamingChecksums(archive.PAGE_BYTES)
+        expected = StreamingChecksums(snapshot_file.PAGE_BYTES)
         expected.update(path.read_bytes())
         base = base_index.load(disk, str(path.with_suffix(".base")))
         assert base is not None

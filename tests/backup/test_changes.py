@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import dqlite_py
-from dqlite_py.backup.archive import SnapshotRefused
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from tests.backup.archives import (
     manifest_of,
     moment_between_writes,

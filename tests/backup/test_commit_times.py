@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.backup import segments
-from dqlite_py.backup.archive import SnapshotRefused
-from dqlite_py.backup.coverage import CommitSample, CommitSamples, SegmentBuilder
 from dqlite_py.backup.encryption import NO_RECIPIENTS
 from dqlite_py.backup.rewind import RecoveryTarget
+from dqlite_py.backup.segment_builder import CommitSample, CommitSamples, SegmentBuilder
+from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica import entries
+from dqlite_py.replica.core import entries
 from tests.backup.archives import rewound
 from tests.backup.test_parts_of_changes import BASE, CLUSTER, others, save
 

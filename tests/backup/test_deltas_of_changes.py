@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import archive
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused
-from dqlite_py.replica import entries
+from dqlite_py.backup import snapshot_file
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
+from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
 from tests.backup.archives import rewound
@@ -25,7 +25,7 @@ def delta(old: bytes, new: bytes) -> bytes:
 def test_a_delta_rebuilds_its_page_or_the_recovery_is_refused(tmp_path: Path) -> None:
     place = tmp_path / "snapshots"
     save(place)
-    first = archive.empty_database_image(PAGE)
+    first = snapshot_file.empty_database_image(PAGE)
     second = first[:-500] + Random(1).randbytes(500)
     third = second[:-5] + b"other"
     path = record(place, BASE + 1, delta(first, second), delta(second, third))

@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from dqlite_py.backup import archive
-from dqlite_py.backup.archive import DatabaseSource, SnapshotFileReader
-from dqlite_py.client import databases
-from dqlite_py.client.servers import Idempotency
-from dqlite_py.client.wire import DROP_DATABASE_RPC, run_blocking
+from dqlite_py.backup import snapshot_file
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader
+from dqlite_py.client import admin
+from dqlite_py.client.failover import Idempotency
+from dqlite_py.client.transport import DROP_DATABASE_RPC, run_blocking
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2
-from dqlite_py.vfs.genesis import empty_database_image
+from dqlite_py.vfs.file_header import empty_database_image
 from tests.kit.etcd_client import Refused
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options, etcd_binary
@@ -251,7 +251,7 @@ def test_a_restored_database_has_its_quota_and_change_log_again(tmp_path: Path) 
             app.execute("CREATE TABLE t(n)")
             app.commit()
             servers = app.session.servers
-            run_blocking(databases.set_quota(servers, "app", 1 << 20))
+            run_blocking(admin.set_quota(servers, "app", 1 << 20))
             app.execute("PRAGMA change_log=ON")
             log_bytes = app.execute("PRAGMA change_log").fetchone()
             snapshot("save", path, endpoint)
@@ -259,8 +259,7 @@ def test_a_restored_database_has_its_quota_and_change_log_again(tmp_path: Path) 
             def restore_as(name: str) -> None:
                 snapshot("restore", path, "--database=app", f"--as={name}", endpoint)
                 quotas = {
-                    one.name: one.quota_bytes
-                    for one in run_blocking(databases.list_databases(servers))
+                    one.name: one.quota_bytes for one in run_blocking(admin.list_databases(servers))
                 }
                 assert quotas[name] == 1 << 20
                 with closing(database(cluster, name)) as back:
@@ -268,13 +267,11 @@ def test_a_restored_database_has_its_quota_and_change_log_again(tmp_path: Path) 
                     assert back.execute("SELECT count(*) FROM t").fetchone() == (0,)
 
             app.execute("PRAGMA change_log=OFF")
-            run_blocking(databases.set_quota(servers, "app", 0))
+            run_blocking(admin.set_quota(servers, "app", 0))
             restore_as("app")
-            run_blocking(databases.drop_database(servers, "app"))
+            run_blocking(admin.drop_database(servers, "app"))
             restore_as("app")
-            run_blocking(
-                databases.create_database(servers, "copy")
-            )  # as a killed restore leaves it
+            run_blocking(admin.create_database(servers, "copy"))  # as a killed restore leaves it
             restore_as("copy")
 
 
@@ -283,10 +280,10 @@ def test_a_database_that_enforced_foreign_keys_does_so_again(tmp_path: Path) -> 
         DatabaseSource("etcd", str(tmp_path / "etcd")),
         DatabaseSource("app", str(tmp_path / "app")),
     ]
-    archive.create_database(sources[0].path)
+    snapshot_file.create_database(sources[0].path)
     Path(sources[1].path).write_bytes(empty_database_image(4096, foreign_keys=True))
     path = str(tmp_path / "saved.zip")
-    archive.write_snapshot(path, archive.SnapshotOrigin("0.1.0", 1, 1, 1, 1e9), sources)
+    snapshot_file.write_snapshot(path, snapshot_file.SnapshotOrigin("0.1.0", 1, 1, 1, 1e9), sources)
     with Cluster(Dqlite(), 1) as cluster:
         cluster.start()
         endpoint = f"--endpoints={cluster.endpoints[0]}"
@@ -313,7 +310,7 @@ def test_a_refused_upload_leaves_no_new_database() -> None:
                     assert http.getresponse().status == 400
             request = sql_pb2.DropDatabaseRequest(name="used", if_unwritten=True)
             run_blocking(servers.ask(DROP_DATABASE_RPC, request, Idempotency.NOT_IDEMPOTENT))
-            assert [one.name for one in run_blocking(databases.list_databases(servers))] == ["used"]
+            assert [one.name for one in run_blocking(admin.list_databases(servers))] == ["used"]
 
 
 def test_watchers_of_the_old_cluster_get_a_compaction_error(tmp_path: Path) -> None:

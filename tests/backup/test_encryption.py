@@ -15,9 +15,9 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from dqlite_py.backup import archive, encryption
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused, SnapshotSummary
+from dqlite_py.backup import encryption, snapshot_file
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, KeyRequired
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary
 from tests.backup.destination_model import Crash, new_key
 from tests.backup.test_archive import ORIGIN, keyspace, table
 from tests.kit.requirements import require_program
@@ -33,7 +33,7 @@ def encrypted(tmp_path: Path) -> Path:
     sources = [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 200, "payroll")]
     path = tmp_path / "backup" / "a.zip.age"
     path.parent.mkdir()
-    manifest = archive.write_snapshot(str(path), BRANCHED, sources, recipients=RECIPIENTS)
+    manifest = snapshot_file.write_snapshot(str(path), BRANCHED, sources, recipients=RECIPIENTS)
     assert [database.name for database in manifest.databases] == ["etcd", "payroll"]
     return path
 
@@ -46,16 +46,16 @@ def tool(*command: object, stdin: bytes = b"") -> bytes:
 
 
 def test_a_server_manages_a_snapshot_that_it_cannot_read(encrypted: Path) -> None:
-    assert archive.read_summary(str(encrypted)) == SnapshotSummary(
+    assert snapshot_file.read_summary(str(encrypted)) == SnapshotSummary(
         BRANCHED, 5, (), is_encrypted=True
     )
-    archive.verify_stored_snapshot(str(encrypted))
+    snapshot_file.verify_stored_snapshot(str(encrypted))
     for identities in (NO_IDENTITIES, new_key()[1]):
         with pytest.raises(KeyRequired, match="--identity"):
             SnapshotFileReader(str(encrypted), identities)
     for file in encrypted.parent.iterdir():
         assert not any(word in file.read_bytes() for word in (b"payroll", b".sqlite"))
-    archive.delete_snapshot(str(encrypted))
+    snapshot_file.delete_snapshot(str(encrypted))
     assert list(encrypted.parent.iterdir()) == []
 
 
@@ -63,7 +63,7 @@ def test_the_key_alone_opens_a_renamed_snapshot(encrypted: Path, tmp_path: Path)
     moved, scratch = str(encrypted.rename(tmp_path / "renamed.zip")), tmp_path / "scratch"
     scratch.mkdir()
     with pytest.raises(KeyRequired, match=r"sidecar .* is missing"):
-        archive.read_summary(moved)
+        snapshot_file.read_summary(moved)
     with SnapshotFileReader(moved, IDENTITIES, scratch_dir=str(scratch)) as opened:
         assert list(scratch.iterdir()) == []  # so a kill leaves no plaintext
         assert (opened.is_encrypted, opened.size_bytes) == (True, os.path.getsize(moved))
@@ -161,7 +161,7 @@ def test_damage_is_found_with_and_without_the_key(encrypted: Path, seed: int) ->
     for _ in range(100):
         encrypted.write_bytes(damaged(intact, generator))
         with pytest.raises(SnapshotRefused):
-            archive.verify_stored_snapshot(path)
+            snapshot_file.verify_stored_snapshot(path)
         with pytest.raises(SnapshotRefused):
             SnapshotFileReader(path, IDENTITIES)
     encrypted.write_bytes(intact)
@@ -170,7 +170,9 @@ def test_damage_is_found_with_and_without_the_key(encrypted: Path, seed: int) ->
     for _ in range(100):
         sidecar.write_bytes(damaged(text, generator))
         try:
-            assert archive.read_summary(path).origin == BRANCHED  # the damage was to white space
+            assert (
+                snapshot_file.read_summary(path).origin == BRANCHED
+            )  # the damage was to white space
         except KeyRequired:
             continue
 
@@ -180,13 +182,13 @@ def test_a_stream_that_was_accepted_can_be_restored(tmp_path: Path, seed: int) -
     """``zipfile`` is the reference for the verification of a stream, which is never read back."""
     generator, path = random.Random(seed), f"{tmp_path}/a.zip.age"
     sources = [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 20, "ü")]
-    intact, refusals = b"".join(archive.snapshot_chunks(ORIGIN, sources)), 0
+    intact, refusals = b"".join(snapshot_file.snapshot_chunks(ORIGIN, sources)), 0
     for attempt in range(200):
         data = damaged(intact, generator) if attempt % 20 else intact
         size = generator.choice([1, 7, 500, len(intact)])
         chunks = [data[start : start + size] for start in range(0, len(data), size)]
         try:
-            manifest = archive.store_chunks(path, chunks, recipients=RECIPIENTS)
+            manifest = snapshot_file.store_chunks(path, chunks, recipients=RECIPIENTS)
         except SnapshotRefused:
             assert data != intact
             refusals += 1
@@ -203,7 +205,7 @@ def test_a_snapshot_with_zip64_members_is_accepted(
 ) -> None:
     monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 100)  # instead of 2 GiB
     path = f"{tmp_path}/a.zip.age"
-    manifest = archive.write_snapshot(
+    manifest = snapshot_file.write_snapshot(
         path, ORIGIN, [keyspace(tmp_path / "etcd")], recipients=RECIPIENTS
     )
     with SnapshotFileReader(path, IDENTITIES) as opened:
@@ -215,7 +217,7 @@ def test_a_sidecar_of_a_newer_format_is_not_trusted(encrypted: Path) -> None:
     sidecar = Path(f"{encrypted}.json")
     sidecar.write_text(json.dumps(json.loads(sidecar.read_text()) | {"format": 2}))
     with pytest.raises(KeyRequired, match="format 2"):
-        archive.read_summary(str(encrypted))
+        snapshot_file.read_summary(str(encrypted))
 
 
 def test_streams_use_bounded_memory(tmp_path: Path) -> None:

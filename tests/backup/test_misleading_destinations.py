@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import archive, retention, storage
-from dqlite_py.backup.archive import DatabaseSource, SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup import retention, snapshot_file, storage
 from dqlite_py.backup.encryption import KeyRequired
 from dqlite_py.backup.inventory import BackupLister
 from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
 from tests.backup.test_parts_of_changes import BASE, CLUSTER, others, record, save
 
@@ -24,10 +24,10 @@ AGE_FILE = b"age-encryption.org/v1\n"
 
 def add_snapshot(place: Path, name: str, index: int, time_s: float, **fields: object) -> None:
     source = place.parent / f"{name}-{time_s}.sqlite"
-    archive.create_database(str(source))
+    snapshot_file.create_database(str(source))
     origin = replace(SnapshotOrigin("", CLUSTER, index, 1, time_s), **fields)
     path = place / f"{name}-n1-{int(time_s)}.zip"
-    archive.write_snapshot(
+    snapshot_file.write_snapshot(
         str(path), origin, [DatabaseSource("etcd", str(source), creation_index=3)]
     )
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.backup import offline
-from dqlite_py.backup.archive import SnapshotFileReader, open_immutable
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, open_immutable
 from dqlite_py.errors import DataDirInUse
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.log_writer import AppendBatch

@@ -8,18 +8,18 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from dqlite_py.backup import archive
-from dqlite_py.backup.archive import (
+from dqlite_py.backup import snapshot_file
+from dqlite_py.backup.rewind import RecoveryTarget
+from dqlite_py.backup.snapshot_file import (
     DatabaseSource,
     SnapshotFileReader,
     SnapshotOrigin,
     SnapshotRefused,
 )
-from dqlite_py.backup.rewind import RecoveryTarget
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig
-from dqlite_py.replica import entries
-from dqlite_py.replica.entries import FramesEntry
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
 from tests.backup.archives import rewound, segments_in
@@ -31,7 +31,7 @@ from tests.backup.posed_member import (
 )
 
 ETCD, APP, BASE = 3, 4, 100
-PAGE = archive.PAGE_BYTES
+PAGE = snapshot_file.PAGE_BYTES
 
 
 def image(byte: int) -> bytes:
@@ -49,7 +49,7 @@ def part(number: int, total: int, page: int, byte: int) -> bytes:
 
 def others() -> bytes:
     """Return an entry of another database, to interleave with the transaction."""
-    batch = FrameBatch(PAGE, 1, ((1, archive.empty_database_image(PAGE)),))
+    batch = FrameBatch(PAGE, 1, ((1, snapshot_file.empty_database_image(PAGE)),))
     return entries.encode_frames(ETCD, 1, 0, b"", frames.encode(batch))
 
 
@@ -59,10 +59,10 @@ def save(place: Path, changes_from: int = 0) -> None:
     sources = []
     for name, number in (("etcd", ETCD), ("app", APP)):
         path = place.parent / f"{name}.sqlite"
-        archive.create_database(str(path))
+        snapshot_file.create_database(str(path))
         sources.append(DatabaseSource(name, str(path), creation_index=number))
     origin = SnapshotOrigin("", CLUSTER, BASE, 1, 1000.0, changes_from)
-    archive.write_snapshot(str(place / "scheduled-n1-1000.zip"), origin, sources)
+    snapshot_file.write_snapshot(str(place / "scheduled-n1-1000.zip"), origin, sources)
 
 
 def record(place: Path, first: int, *data: bytes | None, node: str = "n1") -> Path:
@@ -87,7 +87,7 @@ def pages(snapshot: Path, folder: Path) -> list[int]:
 
 def header() -> bytes:
     """Return an entry with the first page, which holds the page count."""
-    page = bytearray(archive.empty_database_image(PAGE))
+    page = bytearray(snapshot_file.empty_database_image(PAGE))
     page[28:32] = (4).to_bytes(4, "big")
     batch = FrameBatch(PAGE, 4, ((1, bytes(page)),))
     return entries.encode_part(FramesEntry(APP, 1, 0, b"", frames.encode(batch)), 3, 4)
@@ -143,7 +143,7 @@ def test_an_abandoned_transaction_has_no_effect(tmp_path: Path, end: bytes) -> N
 def test_only_etcds_changes_have_a_revision(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    page = frames.encode(FrameBatch(PAGE, 1, ((1, archive.empty_database_image(PAGE)),)))
+    page = frames.encode(FrameBatch(PAGE, 1, ((1, snapshot_file.empty_database_image(PAGE)),)))
     record(place, BASE + 1, entries.encode_frames(APP, 1, 0, b"3.50.1", page), *PARTS)
     manifest = rewound(place, out, RecoveryTarget(revision=1))
     assert manifest.origin.index == BASE + 8

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pyrage
 import pytest
 
-from dqlite_py.backup.archive import SnapshotOrigin
+from dqlite_py.backup.snapshot_file import SnapshotOrigin
 from dqlite_py.cli.main import main
 from tests.backup.archives import (
     moment_between_writes,

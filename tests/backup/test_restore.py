@@ -11,8 +11,7 @@ import apsw
 import pytest
 
 from dqlite_py.auth import tables
-from dqlite_py.backup import archive
-from dqlite_py.backup.archive import SnapshotOrigin, SnapshotRefused
+from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.restore import (
     MAX_REVISION_BUMP,
     RESTORE_INDEX_GAP,
@@ -23,16 +22,17 @@ from dqlite_py.backup.restore import (
     stage_backup,
     with_staged_databases,
 )
-from dqlite_py.cluster import beginning as beginnings
-from dqlite_py.cluster.beginning import InitialState
+from dqlite_py.backup.snapshot_file import SnapshotOrigin, SnapshotRefused
+from dqlite_py.cluster import initial_state as beginnings
 from dqlite_py.cluster.first_start import create_single_member_cluster
+from dqlite_py.cluster.initial_state import InitialState
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DataDirInUse
 from dqlite_py.journal import base_index
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
 from dqlite_py.kv import store
-from dqlite_py.replica import catalog as catalogs
+from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
 from tests.backup.test_archive import keyspace, table
 
@@ -43,7 +43,9 @@ KILLED = 9
 @pytest.fixture
 def snapshot(tmp_path: Path) -> str:
     path = str(tmp_path / "saved.zip")
-    archive.write_snapshot(path, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)])
+    snapshot_file.write_snapshot(
+        path, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)]
+    )
     return path
 
 
@@ -66,7 +68,7 @@ def require_whole(folder: Path) -> None:
         base = base_index.load(OsDisk(), datadir.base_index_path(1, record.file_name))
         assert base is not None
         assert base.index == base.last_write_index == manifest.index
-        with archive.open_immutable(datadir.database_path(1, record.file_name)) as session:
+        with snapshot_file.open_immutable(datadir.database_path(1, record.file_name)) as session:
             assert session.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     datadir.close()
 
@@ -204,7 +206,7 @@ def test_a_command_killed_while_it_restores_leaves_no_directory(
 
 
 def etcd_of(folder: Path) -> Any:
-    return archive.open_immutable(str(folder / "db" / "1" / "etcd.sqlite"))
+    return snapshot_file.open_immutable(str(folder / "db" / "1" / "etcd.sqlite"))
 
 
 def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> None:
@@ -216,7 +218,7 @@ def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> 
     connection.execute("INSERT INTO auth_users VALUES('root', x'02', 0)")
     store.set_meta(connection, store.META_DOWNGRADE_TARGET, 3)
     connection.close()
-    archive.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, [source])
+    snapshot_file.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, [source])
     restore_data_dir(str(tmp_path / "saved.zip"), str(tmp_path / "data"), OsDisk(), beginning())
     with etcd_of(tmp_path / "data") as session:
         for gone in ("alarms", "auth_tokens"):

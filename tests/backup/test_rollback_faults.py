@@ -13,16 +13,16 @@ from random import Random
 
 import pytest
 
-from dqlite_py.backup import archive, rollback
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotOrigin
+from dqlite_py.backup import rollback, snapshot_file
 from dqlite_py.backup.restore import NO_REVISION_BUMP, restore_data_dir
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin
 from dqlite_py.cluster import reset
-from dqlite_py.cluster.beginning import InitialState
 from dqlite_py.cluster.first_start import create_single_member_cluster
+from dqlite_py.cluster.initial_state import InitialState
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.datadir import ROLLBACK_DIRECTORY, DataDir
-from dqlite_py.replica import catalog as catalogs
+from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
 from tests.backup.test_archive import keyspace, table
 
@@ -50,7 +50,7 @@ class FailingDisk(OsDisk):
 def saved(directory: Path, rows: int) -> str:
     directory.mkdir()
     sources = [keyspace(directory / "etcd"), table(directory / "app", rows)]
-    archive.write_snapshot(
+    snapshot_file.write_snapshot(
         f"{directory}.zip", SnapshotOrigin("1", rows, 70 + rows, 3, 1.7e9), sources
     )
     return f"{directory}.zip"
@@ -74,7 +74,7 @@ def state_of(data: Path) -> tuple[int, int, int, int]:
         rollback.finish_rollback(datadir, OsDisk())
         catalog = catalogs.decode(reset.load_manifest(datadir, OsDisk()).payload)
         assert reset.inspect_survivor(datadir, OsDisk()).identity.cluster_id == catalog.cluster_id
-        with archive.open_immutable(
+        with snapshot_file.open_immutable(
             datadir.database_path(1, catalog.databases[1].file_name)
         ) as app:
             ((rows,),) = app.execute("SELECT count(*) FROM t")

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from dqlite_py.backup import archive, s3, storage
-from dqlite_py.backup.archive import DatabaseSource, SnapshotFileReader, SnapshotRefused
+from dqlite_py.backup import s3, snapshot_file, storage
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.cli.main import main
 from jepsen.nodes.bucket import BUCKET, HOST, BucketServer, why_no_bucket
@@ -84,7 +84,7 @@ def log_in(monkeypatch: pytest.MonkeyPatch, server: BucketServer, user: str) -> 
 
 
 def incompressible(path: Path, size_bytes: int) -> DatabaseSource:
-    archive.create_database(str(path))
+    snapshot_file.create_database(str(path))
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(f"CREATE TABLE t AS SELECT randomblob({size_bytes}) AS data")
     return DatabaseSource("app", str(path))
@@ -114,10 +114,10 @@ def test_reads_take_few_requests_on_one_connection(
 ) -> None:
     sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", 18 << 20)]
     path = f"{place}/a.zip"
-    archive.write_snapshot(path, ORIGIN, sources)
+    snapshot_file.write_snapshot(path, ORIGIN, sources)
     proxy.requests.clear()
     proxy.response_bytes = 0
-    assert archive.read_summary(path).databases == ("etcd", "app")
+    assert snapshot_file.read_summary(path).databases == ("etcd", "app")
     assert (len(proxy.requests), proxy.response_bytes) == (3, 128 << 10)
     with SnapshotFileReader(path) as opened:
         opened.extract(opened.manifest.databases[1], f"{tmp_path}/out", durable=False)
@@ -202,16 +202,16 @@ def test_the_documented_policy_is_sufficient(
     path, (recipients, identities) = f"{POLICY_PLACE}/a.zip.age", new_key()
     log_in(monkeypatch, server, "documented")
     storage.probe_destination(POLICY_PLACE)
-    archive.write_snapshot(path, ORIGIN, sources, recipients=recipients)
+    snapshot_file.write_snapshot(path, ORIGIN, sources, recipients=recipients)
     with pytest.raises(SnapshotRefused, match="AccessDenied"):
         storage.probe_destination(f"s3://{BUCKET}/elsewhere")
     log_in(monkeypatch, server, "reader")
     assert [name for name, _ in storage.list_files(POLICY_PLACE)] == ["a.zip.age", "a.zip.age.json"]
-    archive.verify_stored_snapshot(path)
+    snapshot_file.verify_stored_snapshot(path)
     with SnapshotFileReader(path, identities) as opened:
         opened.verify()
     log_in(monkeypatch, server, "documented")
-    archive.delete_snapshot(path)
+    snapshot_file.delete_snapshot(path)
     assert storage.list_files(POLICY_PLACE) == []
 
 

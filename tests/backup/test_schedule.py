@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.health import DestinationHealth
 from dqlite_py.backup.schedule import next_due_time_s
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig, load
 from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.backup import archive, storage
-from dqlite_py.backup.archive import SnapshotFileReader, SnapshotRefused
+from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.backup.encryption import NO_RECIPIENTS
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
 from tests.backup.destination_model import Model, new_key
 from tests.backup.test_archive import ORIGIN, keyspace
@@ -34,8 +34,8 @@ OPERATIONS: tuple[Callable[[str], object], ...] = (
     storage.read_bytes,
     lambda place: storage.store_bytes(place, [b"data"]),
     lambda place: storage.remove_unfinished(place, lambda _: True),
-    archive.read_summary,
-    archive.delete_snapshot,
+    snapshot_file.read_summary,
+    snapshot_file.delete_snapshot,
     SnapshotFileReader,
 )
 
@@ -175,8 +175,8 @@ def test_snapshots_are_saved_on_a_network_share(tmp_path: Path, has_locks: bool)
         storage.create_destination(share)
         storage.probe_destination(share)
         for name, recipients in [("a.zip", NO_RECIPIENTS), ("b.zip.age", new_key()[0])] * 2:
-            archive.write_snapshot(f"{share}/{name}", ORIGIN, sources, recipients=recipients)
-            archive.verify_stored_snapshot(f"{share}/{name}")
+            snapshot_file.write_snapshot(f"{share}/{name}", ORIGIN, sources, recipients=recipients)
+            snapshot_file.verify_stored_snapshot(f"{share}/{name}")
     assert sorted(os.listdir(share)) == ["a.zip", "b.zip.age", "b.zip.age.json"]
 
 
@@ -198,7 +198,7 @@ def test_a_disk_that_returns_other_data_is_noticed(
     sources = [keyspace(tmp_path / "etcd")]
     monkeypatch.setattr(os, "fsync", lambda descriptor: os.pwrite(descriptor, b"damage", 300))
     with pytest.raises(SnapshotRefused, match="differs"):
-        archive.write_snapshot(f"{tmp_path}/a.zip", ORIGIN, sources)
+        snapshot_file.write_snapshot(f"{tmp_path}/a.zip", ORIGIN, sources)
     assert os.listdir(tmp_path) == ["etcd"]
 
 
@@ -211,15 +211,15 @@ def test_a_full_disk_keeps_the_old_snapshot(tmp_path: Path) -> None:
     try:
         recipients, identities = new_key()
         path = f"{disk}/a.zip.age"
-        archive.write_snapshot(path, ORIGIN, sources, recipients=recipients)
+        snapshot_file.write_snapshot(path, ORIGIN, sources, recipients=recipients)
         with pytest.raises(OSError, match="No space"):
             (disk / "filler").write_bytes(bytes(1 << 20))
         for target in (path, f"{disk}/b.zip.age"):
             with pytest.raises(SnapshotRefused, match="No space left"):
-                archive.write_snapshot(target, ORIGIN, sources, recipients=recipients)
+                snapshot_file.write_snapshot(target, ORIGIN, sources, recipients=recipients)
         with pytest.raises(SnapshotRefused, match=r"No space left.*MiB free"):
             SnapshotFileReader(path, identities, scratch_dir=str(disk))
-        archive.verify_stored_snapshot(path)
+        snapshot_file.verify_stored_snapshot(path)
         assert sorted(os.listdir(disk)) == ["a.zip.age", "a.zip.age.json", "filler"]
     finally:
         subprocess.run(["umount", "--lazy", disk], check=True)

@@ -10,8 +10,8 @@ from itertools import count
 from random import Random
 
 import dqlite_py
-from dqlite_py.client import databases
-from dqlite_py.client.wire import run_blocking
+from dqlite_py.client import admin
+from dqlite_py.client.transport import run_blocking
 from tests.cancellation.checker import Run, check
 from tests.cancellation.injection import SignalAnywhere, SignalAtBlockingCalls, TaskCanceller
 from tests.cancellation.steps import SETUP
@@ -95,7 +95,7 @@ class Checker:
         return self._target.connect(self._name, create=True, autocommit=True)
 
     def close(self):
-        run_blocking(databases.drop_database(self._observer.session.servers, self._name))
+        run_blocking(admin.drop_database(self._observer.session.servers, self._name))
         self._observer.close()
         self._loop.run_until_complete(asyncio.sleep(0))  # closed transports release their sockets
         self._loop.close()
@@ -144,7 +144,7 @@ class Checker:
         if setup:
             self._observer.executescript(f"{setup}; PRAGMA user_version = 0")
         else:
-            run_blocking(databases.drop_database(self._observer.session.servers, self._name))
+            run_blocking(admin.drop_database(self._observer.session.servers, self._name))
             self._observer.close()
             self._observer = self._open_observer()
 

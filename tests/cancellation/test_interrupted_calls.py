@@ -11,10 +11,10 @@ from itertools import count
 import pytest
 
 import dqlite_py
-from dqlite_py.client import calls, databases, session
-from dqlite_py.client.servers import Idempotency
+from dqlite_py.client import admin, grpc_transport, session
+from dqlite_py.client.failover import Idempotency
 from dqlite_py.client.transaction import Request
-from dqlite_py.client.wire import EXECUTE_RPC, run_blocking
+from dqlite_py.client.transport import EXECUTE_RPC, run_blocking
 from dqlite_py.pb import sql_pb2
 from tests.cancellation.injection import EXPECTED_WARNINGS, SignalAnywhere
 from tests.kit.fake_sql import FakeSql
@@ -144,7 +144,7 @@ def test_an_interrupted_write_cannot_overtake_the_next_one(
     connection.isolation_level = None
     connection.execute("INSERT INTO t VALUES ('initial')")
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(calls.GrpcTransport, "call_unary", hold)
+        patch.setattr(grpc_transport.GrpcTransport, "call_unary", hold)
         connection.execute("UPDATE t SET a = 'interrupted'")
     if arrives_first:
         deliver()
@@ -195,4 +195,4 @@ def test_an_interrupted_read_in_the_callers_thread_leaves_the_members_readers_us
         connection.create_function("here", 1, int)  # only a read in this thread can call it
         for _ in range(20):
             assert connection.execute("SELECT here(sum(a)) FROM t").fetchall() == [(300,)]
-        run_blocking(databases.drop_database(connection.session.servers, "direct"))
+        run_blocking(admin.drop_database(connection.session.servers, "direct"))

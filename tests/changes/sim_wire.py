@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.feed import ChangesHandler
 from dqlite_py.api.routes import CallContext
-from dqlite_py.api.status import grpc_status_of
+from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.client.servers import FailoverClient
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.wire import CallFailed
+from dqlite_py.client.transport import CallFailed
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb

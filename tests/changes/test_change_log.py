@@ -13,10 +13,14 @@ import pytest
 
 from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sql.machine import SqlMachine
-from dqlite_py.sqlite import change_log
-from dqlite_py.sqlite.change_log import MIN_RETENTION_BYTES, parse_retention_pragma, set_retention
-from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.statements import StatementError, StatementRunner
+from dqlite_py.sqlite.user import change_log
+from dqlite_py.sqlite.user.change_log import (
+    MIN_RETENTION_BYTES,
+    parse_retention_pragma,
+    set_retention,
+)
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
 from tests.changes.replica_of_feed import apply
 
 

@@ -18,8 +18,8 @@ from urllib.error import HTTPError
 import pytest
 
 import dqlite_py
-from dqlite_py.client import calls
 from dqlite_py.client import feed as driver_feed
+from dqlite_py.client import grpc_transport
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.nodes import released
 from tests.changes.test_feed_on_servers import lines
@@ -126,7 +126,7 @@ def test_an_interrupt_at_any_line_neither_skips_nor_repeats(
             # One row ahead, so that a skipped row fails the test instead of blocking it.
             connection.execute("INSERT INTO t VALUES (?, 0)", (line_number + 1,))
             if reconnects:
-                with pytest.raises(KeyboardInterrupt), interrupt_at(0, calls.__file__):
+                with pytest.raises(KeyboardInterrupt), interrupt_at(0, grpc_transport.__file__):
                     next(feed)
             received = None
             with suppress(KeyboardInterrupt), interrupt_at(line_number, module):

@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py import OperationalError
 from dqlite_py.client.feed import AsyncFeed
-from dqlite_py.client.wire import CallFailed
+from dqlite_py.client.transport import CallFailed
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
 from tests.changes.sim_wire import SimStream, open_feed

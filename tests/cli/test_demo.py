@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from dqlite_py.cli import demo_cluster
+from dqlite_py.cli.demo import cluster
 from tests.kit.processes import eventually, run
 
 pytestmark = [
@@ -28,13 +28,13 @@ def test_the_demo_passes_and_leaves_nothing_behind(tmp_path) -> None:
 
 
 def test_a_slow_server_is_reported_with_its_log(tmp_path, monkeypatch) -> None:
-    (place,) = demo_cluster.allocate_layouts(tmp_path, ["n1"])
-    late = demo_cluster.DemoServer(place, ["sh", "-c", "echo waiting for a disk; exec sleep 60"])
+    (place,) = cluster.allocate_layouts(tmp_path, ["n1"])
+    late = cluster.DemoServer(place, ["sh", "-c", "echo waiting for a disk; exec sleep 60"])
     late.start()
     try:
         eventually(lambda: place.log_path.stat().st_size > 0, "it says something")
-        monkeypatch.setattr(demo_cluster, "READY_TIMEOUT_S", 0.0)
-        with pytest.raises(demo_cluster.DemoFailed, match=r"not ready .*\nwaiting for a disk"):
+        monkeypatch.setattr(cluster, "READY_TIMEOUT_S", 0.0)
+        with pytest.raises(cluster.DemoFailed, match=r"not ready .*\nwaiting for a disk"):
             late.wait_ready()
     finally:
         late.stop()

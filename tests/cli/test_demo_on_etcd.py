@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from dqlite_py.cli import demo_cluster
-from dqlite_py.cli.demo import DemoTour
-from dqlite_py.cli.demo_cluster import DemoCluster, DemoFailed, ServerLayout, allocate_layouts
+from dqlite_py.cli.demo import cluster as demo_cluster
+from dqlite_py.cli.demo.cluster import DemoCluster, DemoFailed, ServerLayout, allocate_layouts
+from dqlite_py.cli.demo.tour import DemoTour
 from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD
 

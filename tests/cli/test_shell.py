@@ -22,12 +22,12 @@ import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
 
-from dqlite_py.cli import sql_import
 from dqlite_py.cli.main import main
-from dqlite_py.cli.sql_dots import DOT_COMMANDS
-from dqlite_py.cli.sql_files import MAX_SINGLE_REQUEST_BYTES
-from dqlite_py.cli.sql_prompt import SqlCompleter
-from dqlite_py.cli.sql_script import split_input
+from dqlite_py.cli.shell import csv_import
+from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS
+from dqlite_py.cli.shell.file_commands import MAX_SINGLE_REQUEST_BYTES
+from dqlite_py.cli.shell.prompt import SqlCompleter
+from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.client import Connection
 from tests.kit.fake_sql import FakeSql
 from tests.kit.requirements import program
@@ -474,7 +474,7 @@ def test_lines_that_lack_cells_are_counted(service: FakeSql, database: str, tmp_
 def test_an_unclosed_quote_is_refused_before_the_file_fills_memory(
     service: FakeSql, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql_import, "MAX_CELL_CHARACTERS", 1000)
+    monkeypatch.setattr(csv_import, "MAX_CELL_CHARACTERS", 1000)
     path = tmp_path / "open.csv"
     path.write_text('id,name\n1,"ale\n' + "2,gin\n" * 1000)
     refused = sql(service, database, "-c", f".import {path} fresh")
@@ -527,7 +527,7 @@ def test_an_interrupted_import_reports_its_row_count(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Connection, "executemany", interrupted)
-    monkeypatch.setattr("dqlite_py.cli.sql_files.IMPORT_BATCH_ROWS", 2)
+    monkeypatch.setattr("dqlite_py.cli.shell.file_commands.IMPORT_BATCH_ROWS", 2)
     path = tmp_path / "long.csv"
     path.write_text("id,name\n" + "".join(f"{n},gin {n}\n" for n in range(5, 10)))
     printed = sql(service, database, "-c", f".import {path} drink")

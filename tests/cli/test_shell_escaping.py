@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cli.main import main
-from dqlite_py.cli.sql_output import OUTPUT_MODES
+from dqlite_py.cli.shell.formats import OUTPUT_MODES
 from tests.cli.test_shell import arguments_for, sql
 from tests.kit.fake_sql import FakeSql
 

@@ -12,8 +12,8 @@ from contextlib import closing
 import pytest
 
 from dqlite_py import inserts, sqltext
-from dqlite_py.cli.sql_batches import batch_writes
-from dqlite_py.cli.sql_script import split_input
+from dqlite_py.cli.shell.batches import batch_writes
+from dqlite_py.cli.shell.splitter import split_input
 from tests.cli.test_shell import arguments_for, sql
 from tests.kit.fake_sql import FakeSql
 from tests.kit.processes import eventually

@@ -14,13 +14,13 @@ from typing import cast
 import apsw
 import pytest
 
-from dqlite_py.backup import archive
+from dqlite_py.backup import snapshot_file
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import parse_endpoints
 from dqlite_py.cli.main import main
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql.machine import enforce_quota
-from dqlite_py.sqlite.statements import StatementError
+from dqlite_py.sqlite.user.statements import StatementError
 from tests.kit.ports import free_ports
 
 SQL = ["sql", "app", "-c", "SELECT 1"]
@@ -42,10 +42,10 @@ class Metrics(BaseHTTPRequestHandler):
 def saved(tmp_path: Path) -> str:
     sources = []
     for name in ("etcd", "app"):
-        sources.append(archive.DatabaseSource(name, str(tmp_path / name)))
-        archive.create_database(sources[-1].path)
+        sources.append(snapshot_file.DatabaseSource(name, str(tmp_path / name)))
+        snapshot_file.create_database(sources[-1].path)
     path = str(tmp_path / "saved.zip")
-    archive.write_snapshot(path, archive.SnapshotOrigin("1", 1, 1, 1, 1e9), sources)
+    snapshot_file.write_snapshot(path, snapshot_file.SnapshotOrigin("1", 1, 1, 1, 1e9), sources)
     return path
 
 
@@ -106,8 +106,8 @@ def test_each_of_several_endpoints_is_named(full: str, capsys: pytest.CaptureFix
 def test_a_port_of_another_service_fails_without_waiting(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("dqlite_py.cli.waiting.GIVE_UP_AFTER_S", math.inf)
-    monkeypatch.setattr("dqlite_py.cli.sql.CONNECT_TIMEOUT_S", 600.0)
+    monkeypatch.setattr("dqlite_py.cli.connection_monitor.GIVE_UP_AFTER_S", math.inf)
+    monkeypatch.setattr("dqlite_py.cli.shell.command.CONNECT_TIMEOUT_S", 600.0)
     with ThreadingHTTPServer(("127.0.0.1", 0), Metrics) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         assert main([*SQL, "--endpoints", f"127.0.0.1:{server.server_port}"]) == 1

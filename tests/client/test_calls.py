@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from dqlite_py import client
-from dqlite_py.client.calls import GrpcTransport
-from dqlite_py.client.lines import BlockingSocket, ClientSocket
-from dqlite_py.client.wire import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
+from dqlite_py.client.grpc_transport import GrpcTransport
+from dqlite_py.client.sockets import BlockingSocket, ClientSocket
+from dqlite_py.client.transport import EXECUTE_RPC, READ_RPC, CallFailed, run_blocking
 from dqlite_py.errors import ClusterIdMismatch, to_wire
 from dqlite_py.http.grpc.client import GrpcClientConnection
 from dqlite_py.http.grpc.messages import frame_message

@@ -11,8 +11,8 @@ import grpc
 import pytest
 
 import dqlite_py
-from dqlite_py.client import write_keys
-from dqlite_py.sql import key_table, keys
+from dqlite_py.client import idempotency_keys
+from dqlite_py.sql import idempotency, idempotency_table
 from tests.kit.fake_sql import FakeSql
 
 INSERT = "INSERT INTO t VALUES(1)"
@@ -28,13 +28,13 @@ def fake() -> Iterator[FakeSql]:
 def stored(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The keys under which writes have been committed."""
     recorded: list[str] = []
-    store = keys.store_record
+    store = idempotency.store_record
 
     def recording(session: Any, key: str, *arguments: Any, **options: Any) -> None:
         recorded.append(key)
         store(session, key, *arguments, **options)
 
-    monkeypatch.setattr(keys, "store_record", recording)
+    monkeypatch.setattr(idempotency, "store_record", recording)
     return recorded
 
 
@@ -46,7 +46,7 @@ def connection(fake: FakeSql) -> Iterator[dqlite_py.Connection]:
 
 
 def clients(stored: list[str]) -> int:
-    return len({key_table.client_key_range(key) for key in stored})
+    return len({idempotency_table.client_key_range(key) for key in stored})
 
 
 def count(connection: Any) -> int:
@@ -73,9 +73,9 @@ def test_a_client_id_is_replaced_before_it_is_too_old(
     connection: Any, stored: Any, monkeypatch: Any
 ) -> None:
     assert (
-        write_keys.CLIENT_ID_LIFETIME_VERSIONS <= keys.RETAINED_ENTRIES
+        idempotency_keys.CLIENT_ID_LIFETIME_VERSIONS <= idempotency.RETAINED_ENTRIES
     )  # two versions for each entry
-    monkeypatch.setattr(write_keys, "CLIENT_ID_LIFETIME_VERSIONS", 18)
+    monkeypatch.setattr(idempotency_keys, "CLIENT_ID_LIFETIME_VERSIONS", 18)
     for _ in range(25):
         connection.execute(INSERT)
     assert clients(stored) == 3
@@ -85,7 +85,7 @@ def test_a_client_id_is_replaced_before_it_is_too_old(
 def test_an_evicted_connection_recovers_transparently(
     fake: FakeSql, connection: Any, stored: Any, monkeypatch: Any, script: str
 ) -> None:
-    monkeypatch.setattr(key_table, "MAX_RECORD_BYTES", 600)
+    monkeypatch.setattr(idempotency_table, "MAX_RECORD_BYTES", 600)
     for _ in range(4):
         with closing(dqlite_py.connect(fake.url(), autocommit=True)) as other:
             other.execute(INSERT)

@@ -10,7 +10,7 @@ from dqlite_py.cluster.admission import (
     decide_admission,
     witness_rejection_reason,
 )
-from dqlite_py.cluster.join import JoinRequest
+from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.replica.contract import Member
 
 URLS = ("http://a:1", "http://b:1")

@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cluster import beginning, first_start, tokens
-from dqlite_py.cluster.beginning import MissingMember
+from dqlite_py.cluster import first_start, initial_state, tokens
 from dqlite_py.cluster.first_start import StartMode
-from dqlite_py.cluster.join import JoinResponse
+from dqlite_py.cluster.initial_state import MissingMember
+from dqlite_py.cluster.join_protocol import JoinResponse
 from dqlite_py.config import ServerConfig, load
 from dqlite_py.errors import DiskFailed, StartRefused
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.replica.contract import Member
-from dqlite_py.server import membership
-from dqlite_py.server.membership import open_or_join_cluster
+from dqlite_py.server import startup
+from dqlite_py.server.startup import open_or_join_cluster
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_STORAGE
 
@@ -57,10 +57,10 @@ def no_network(monkeypatch: pytest.MonkeyPatch) -> None:
     async def nobody(*_: Any) -> None:
         return
 
-    monkeypatch.setattr(membership, "require_free_ports", free)
+    monkeypatch.setattr(startup, "require_free_ports", free)
     monkeypatch.setattr(first_start, "detect_existing_cluster", nobody)
     monkeypatch.setattr(first_start, "join_cluster", joined)
-    monkeypatch.setattr(beginning, "RaftStorage", SmallStorage)
+    monkeypatch.setattr(initial_state, "RaftStorage", SmallStorage)
     monkeypatch.setattr(tokens, "PBKDF2_ROUNDS", 1)
 
 
@@ -111,19 +111,19 @@ def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk = SimulatedDisk(Random(1))
-    free = membership.require_free_ports
+    free = startup.require_free_ports
 
     async def slowly(config: ServerConfig) -> None:
-        monkeypatch.setattr(membership, "require_free_ports", free)
+        monkeypatch.setattr(startup, "require_free_ports", free)
         (await open_or_join_cluster(FOUNDS, disk)).datadir.close()
 
     def refuse(*_: Any) -> None:
         raise StartRefused(reason="a certificate is not there")
 
-    monkeypatch.setattr(membership, "require_free_ports", slowly)
-    secure = membership.load_server_tls
+    monkeypatch.setattr(startup, "require_free_ports", slowly)
+    secure = startup.load_server_tls
     monkeypatch.setattr(
-        membership,
+        startup,
         "load_server_tls",
         lambda *given: (
             refuse() if disk.exists(f"{FOUNDS.member.data_dir}/token") else secure(*given)
@@ -131,7 +131,7 @@ def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
     )
     with pytest.raises(StartRefused):
         start(disk, FOUNDS)
-    monkeypatch.setattr(membership, "load_server_tls", secure)
+    monkeypatch.setattr(startup, "load_server_tls", secure)
     assert start(disk, FOUNDS) is StartMode.RESUME
 
 

@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cluster.beginning import ClusterOrigin
-from dqlite_py.cluster.gathering import (
+from dqlite_py.cluster.bootstrap import (
     ADMISSION_REQUEST,
     DESCRIBE_REQUEST,
     BootstrapCandidate,
@@ -21,14 +20,15 @@ from dqlite_py.cluster.gathering import (
     BootstrapRoster,
     ClusterBootstrap,
 )
-from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.cluster.visits import (
+from dqlite_py.cluster.initial_state import ClusterOrigin
+from dqlite_py.cluster.peer_probe import (
     CERTIFICATE_PROBE_KEY,
     ProbeRejected,
     probe_key_of,
     send_probe,
     serve_probe,
 )
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.peers.frames import read_frame_body
 from dqlite_py.replica.contract import Member

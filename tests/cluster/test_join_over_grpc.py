@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 
 from dqlite_py.cluster.admission import JoinService
-from dqlite_py.cluster.join import JoinRequest
+from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.cluster.joiner import CHALLENGE_METHOD, REDEEM_METHOD, join_cluster
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import AuthenticationFailed, ConnectionLost, StartRefused, TooManyLearners

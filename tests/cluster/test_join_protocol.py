@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dqlite_py.cluster.join import (
+from dqlite_py.cluster.join_protocol import (
     JoinNonces,
     JoinProver,
     JoinRequest,

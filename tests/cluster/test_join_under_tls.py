@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from dqlite_py.cluster.admission import JoinService
-from dqlite_py.cluster.join import JoinRequest, JoinResponse
+from dqlite_py.cluster.join_protocol import JoinRequest, JoinResponse
 from dqlite_py.cluster.joiner import (
     CHALLENGE_METHOD,
     REDEEM_METHOD,

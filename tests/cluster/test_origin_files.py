@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dqlite_py.cluster import beginning as origins
-from dqlite_py.cluster.beginning import ClusterOrigin, MissingMember
+from dqlite_py.cluster import initial_state as origins
+from dqlite_py.cluster.initial_state import ClusterOrigin, MissingMember
 from dqlite_py.errors import CorruptFile
 from dqlite_py.journal.datadir import (
     CLUSTER_ORIGIN_FILE,

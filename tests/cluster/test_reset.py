@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from dqlite_py.cluster import beginning, reset, tokens
-from dqlite_py.cluster.beginning import (
+from dqlite_py.cluster import initial_state, reset, tokens
+from dqlite_py.cluster.initial_state import (
     ClusterOrigin,
     founder_state,
     load_origin,
@@ -23,9 +23,9 @@ from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, HardState, encode_conf_change
-from dqlite_py.replica import catalog as catalogs
+from dqlite_py.replica.consensus.member_changes import MemberChangeContext, encode_change_context
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.member_changes import MemberChangeContext, encode_change_context
+from dqlite_py.replica.core import catalog as catalogs
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_STORAGE
 
@@ -54,7 +54,7 @@ class SmallStorage:
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(beginning, "RaftStorage", SmallStorage)
+    monkeypatch.setattr(initial_state, "RaftStorage", SmallStorage)
     monkeypatch.setattr(reset, "RaftStorage", SmallStorage)
     monkeypatch.setattr(tokens, "PBKDF2_ROUNDS", 1)
 
@@ -186,7 +186,7 @@ def test_a_member_that_was_removed_or_never_had_data_is_refused() -> None:
     datadir = DataDir.open(disk, "data")
     identity = reset.MemberIdentity(OLD, 4, "n4")
     store_initial_state(
-        datadir, disk, beginning.joiner_state(identity, MEMBERS, ClusterToken.parse("secret"))
+        datadir, disk, initial_state.joiner_state(identity, MEMBERS, ClusterToken.parse("secret"))
     )
     with pytest.raises(StartRefused, match="never got"):
         reset.inspect_survivor(datadir, disk)

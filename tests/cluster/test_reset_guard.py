@@ -11,10 +11,10 @@ import pytest
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.journal.datadir import MemberIdentity
+from dqlite_py.replica.consensus.log_extent import LogExtent
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.log_extent import LogExtent
-from dqlite_py.server import survivors
-from dqlite_py.server.survivors import (
+from dqlite_py.server import reset_safety
+from dqlite_py.server.reset_safety import (
     MemberProber,
     MemberProbeResult,
     ProbeOutcome,
@@ -73,7 +73,7 @@ def test_the_refusal_names_the_step_that_applies(
 def test_a_port_that_accepts_connections_counts_as_alive(
     scheme: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(survivors, "PROBE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(reset_safety, "PROBE_TIMEOUT_S", 0.5)
     prober = MemberProber(OWN, ClusterToken.parse("secret"), TcpNetwork())
     with socket.socket() as port:
         port.bind(("127.0.0.1", 0))

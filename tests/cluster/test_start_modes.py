@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from dqlite_py.cluster.bootstrap import BootstrapCredential
 from dqlite_py.cluster.first_start import (
     StartMode,
     bootstrap_roster,
@@ -13,7 +14,6 @@ from dqlite_py.cluster.first_start import (
     has_mutual_peer_tls,
     ignored_settings,
 )
-from dqlite_py.cluster.gathering import BootstrapCredential
 from dqlite_py.config import JoinConfig, TlsConfig, load
 from dqlite_py.errors import InvalidSetting, StartRefused
 

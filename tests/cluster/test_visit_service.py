@@ -10,16 +10,16 @@ import msgpack
 import pytest
 
 from dqlite_py.cluster.admission import JoinService, PeerProbeService
-from dqlite_py.cluster.beginning import ClusterOrigin
-from dqlite_py.cluster.gathering import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
-from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.cluster.visits import (
+from dqlite_py.cluster.bootstrap import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
+from dqlite_py.cluster.initial_state import ClusterOrigin
+from dqlite_py.cluster.peer_probe import (
     CERTIFICATE_PROBE_KEY,
     ProbeKey,
     ProbeRejected,
     probe_key_of,
     send_probe,
 )
+from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.peers.frames import encode_frame, read_frame_body
 from dqlite_py.peers.handshake import PEER_PROBE_MAGIC
 from dqlite_py.replica.contract import Member

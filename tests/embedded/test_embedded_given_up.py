@@ -18,9 +18,9 @@ from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_
 from dqlite_py.client.exceptions import OperationalError, TransactionLost
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.client.session import ClientTransaction
-from dqlite_py.client.wire import QUERY_RPC, TRANSACT_RPC, CallStream
+from dqlite_py.client.transport import QUERY_RPC, TRANSACT_RPC, CallStream
 from dqlite_py.embedded.thread import MemberThread
-from dqlite_py.embedded.wire import AsyncInProcessTransport
+from dqlite_py.embedded.transport import AsyncInProcessTransport
 from dqlite_py.pb import sql_pb2
 
 PIECES = 6

@@ -16,7 +16,7 @@ from dqlite_py.http.grpc.service import CallContext, GrpcLimits, GrpcMethod, Grp
 from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.http.h2_protocol import H2Config, H2Timeouts
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.loop.answers import Promise as Later
+from dqlite_py.loop.promise import Promise as Later
 from tests.http.noted_calls import NotedCalls
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle

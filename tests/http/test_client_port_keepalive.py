@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from dqlite_py.api.serving import HttpServer
+from dqlite_py.api.listeners import HttpServer
 from dqlite_py.http.client_port import ListenerConfig
 from tests.http.test_client_port_stop import failed, no_page, port
 

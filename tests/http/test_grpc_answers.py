@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from dqlite_py.http.h2.sender import FrameSender
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.promise import Promise
 from tests.http.grpc_site import Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.settings import H2Limits
-from dqlite_py.loop.answers import Promise
+from dqlite_py.loop.promise import Promise
 from tests.http.grpc_site import WIDE, Peer, Site, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle

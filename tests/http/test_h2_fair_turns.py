@@ -10,10 +10,10 @@ import pytest
 from dqlite_py.http.connections import ConnectionLimits, ConnectionRegistry
 from dqlite_py.http.grpc.service import GrpcLimits, GrpcService, RequestMemoryBudget
 from dqlite_py.http.h2_protocol import SLICE_BYTES, H2Config, H2Protocol
-from dqlite_py.http.owner import TaskOwner
-from dqlite_py.http.turns import FairScheduler
+from dqlite_py.http.scheduler import FairScheduler
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.loop.askers import ClientState
+from dqlite_py.loop.client_context import ClientState
 from tests.http.conversation import Conversation
 from tests.http.noted_calls import NotedCalls
 from tests.kit import raw_h2 as h2

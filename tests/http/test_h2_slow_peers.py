@@ -19,7 +19,7 @@ from dqlite_py.http.grpc.service import (
     SendResponse,
 )
 from dqlite_py.http.h2_protocol import PAUSE_READING_BUFFER_BYTES, H2Config, H2Protocol, H2Timeouts
-from dqlite_py.http.owner import TaskOwner
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import WebRequest, WebResponse
 from tests.http.conversation import Conversation
 from tests.http.noted_calls import NotedCalls

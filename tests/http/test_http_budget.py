@@ -19,7 +19,7 @@ from dqlite_py.http.grpc.service import (
     MethodKind,
 )
 from dqlite_py.http.h2_protocol import H2Config, H2Protocol
-from dqlite_py.http.owner import TaskOwner
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import BodyReadError, WebRequest, WebResponse
 from tests.http.noted_calls import NotedCalls
 from tests.kit import raw_h2 as h2

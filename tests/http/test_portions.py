@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, SendResponse
-from dqlite_py.http.turns import MAX_HANDLERS_PER_ITERATION, HandlerPacer
-from dqlite_py.loop.askers import CURRENT_CLIENT
+from dqlite_py.http.scheduler import MAX_HANDLERS_PER_ITERATION, HandlerPacer
+from dqlite_py.loop.client_context import CURRENT_CLIENT
 from tests.http.grpc_site import Peer, Site, serving
 from tests.kit import raw_h2 as h2
 

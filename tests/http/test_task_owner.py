@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from dqlite_py.http.owner import TaskOwner
-from dqlite_py.loop.answers import Promise
+from dqlite_py.http.task_owner import TaskOwner
+from dqlite_py.loop.promise import Promise
 
 
 def test_a_producer_can_flush_callbacks_except_during_a_delivery() -> None:

@@ -8,7 +8,7 @@ from contextvars import copy_context
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.connections import CloseReason, ConnectionLimits, ConnectionRegistry
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.loop.askers import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
+from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 from tests.http.test_h2_fair_turns import Site, acks
 from tests.kit import raw_h2 as h2
 from tests.kit.loop import run_virtual

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from dqlite_py.http.h1_fast_path import FastPathExchange, parse_simple_request
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.http.whole_requests import FastPathExchange, parse_simple_request
 from tests.http.h1_site import Site, serving
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: x\r\n\r\n"

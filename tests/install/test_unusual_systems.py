@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.cli.sql_prompt import OptionalHistory
+from dqlite_py.cli.shell.prompt import OptionalHistory
 from dqlite_py.system.memory_file import memory_file
 
 

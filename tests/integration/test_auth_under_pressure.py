@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.api.gateway import METHOD_BY_URL_PATH, READ_ONLY_METHODS
-from dqlite_py.cluster import rotation
+from dqlite_py.cluster import token_rotation
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
@@ -376,7 +376,7 @@ def test_a_join_a_reset_and_a_token_rotation_are_audited() -> None:
         assert len(audit_lines(first, "cluster.reset")) == 1
         assert not audit_lines(first, "token.rotate")
         token = ClusterToken.generate(os.urandom)
-        rotation.rotate_token(str(first.address.data_dir), token)
+        token_rotation.rotate_token(str(first.address.data_dir), token)
         first.restart()
         assert len(audit_lines(first, "token.rotate")) == 1
         assert token.text.encode() not in first.log()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cluster.join import JoinRequest
+from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.cluster.joiner import join_cluster
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused

@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.journal import base_index
-from dqlite_py.journal.sums_file import ChecksumFile
+from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.system.disk import OsDisk
 from tests.kit.check import check
 from tests.kit.processes import Cluster, ServerProcess, eventually

@@ -16,7 +16,7 @@ from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica.entries import CreateDatabaseEntry, FramesEntry, decode
+from dqlite_py.replica.core.entries import CreateDatabaseEntry, FramesEntry, decode
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.vfs import frames
 from tests.kit.check import assert_identical_files, check

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from dqlite_py.replica.export import MAX_OPEN_COPIES
+from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from tests.kit import raw_h2 as h2
 from tests.kit.altered import altered
 from tests.kit.processes import Cluster, ServerProcess, eventually

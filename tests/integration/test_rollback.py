@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.backup import archive
+from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.restore import KUBERNETES_REVISION_BUMP
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.backup.test_archive import keyspace
@@ -166,8 +166,10 @@ def test_every_kind_of_restore_takes_a_point_from_a_backup_directory(tmp_path: P
 
 def test_a_stale_snapshot_is_restored_with_a_warning(tmp_path: Path) -> None:
     path = str(tmp_path / "stale.zip")
-    archive.write_snapshot(
-        path, archive.SnapshotOrigin("1", 1, 9, 1, 1.7e9, stale=True), [keyspace(tmp_path / "k")]
+    snapshot_file.write_snapshot(
+        path,
+        snapshot_file.SnapshotOrigin("1", 1, 9, 1, 1.7e9, stale=True),
+        [keyspace(tmp_path / "k")],
     )
     done = run_snapshot("restore", path, f"--data-dir={tmp_path}/data")
     assert (done.returncode, "acknowledged writes may be missing" in done.stderr) == (0, True)

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import SQLITE_INTERRUPT
+from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT
 from tests.kit.processes import Cluster, eventually
 from tests.kit.sql_client import SERVICE, SqlClient
 from tests.kit.sql_cluster import statement

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import SQLITE_BUSY_SNAPSHOT
+from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT
 from tests.kit.processes import Cluster
 from tests.kit.sql_client import SqlClient
 from tests.kit.sql_cluster import plain, statement

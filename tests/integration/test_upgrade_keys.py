@@ -15,7 +15,7 @@ import sqlalchemy
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql import key_table
+from dqlite_py.sql import idempotency_table
 from jepsen.client import Refused
 from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS, SECOND
@@ -127,12 +127,12 @@ def test_the_records_of_a_released_driver_are_bounded(commit: str, tmp_path: Pat
         evicted = "INSERT INTO t VALUES(1) RETURNING rowid, zeroblob(500000)"
         send(server, "0:early", sql=evicted)
         assert run(command, 120.0, env=environment).returncode == 0
-        assert value(server, SIZE) > 3 * key_table.MAX_RESPONSE_BYTES
+        assert value(server, SIZE) > 3 * idempotency_table.MAX_RESPONSE_BYTES
         exchange(cluster, server, TODAYS)
         with closing(SqlClient(server.address.client)) as client:
             client.call("SetQuota", pb.SetQuotaRequest(name="app", quota_bytes=256 << 10))
         assert run(command, 120.0, env=environment).returncode == 0
-        assert value(server, SIZE) < key_table.MAX_RESPONSE_BYTES + (1 << 20)
+        assert value(server, SIZE) < idempotency_table.MAX_RESPONSE_BYTES + (1 << 20)
         with connect(server, autocommit=True) as connection:
             connection.execute("INSERT INTO t VALUES(zeroblob(100000))")
             assert "_dqlite_" not in "".join(connection.iterdump())

@@ -33,7 +33,7 @@ from dqlite_py.journal.segment import (
     decode_header,
     encode_batch,
 )
-from dqlite_py.journal.spares import SpareSegmentPool
+from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
 from tests.kit.disk import SimulatedDisk
 

@@ -16,8 +16,8 @@ import pytest
 
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import DataDir, MemberIdentity
-from dqlite_py.journal.sums_file import ChecksumFile
 from tests.journal.test_journal_crash import CHANGES, script
 from tests.kit.disk import PowerCut, SimulatedDisk, failing_sync
 from tests.kit.log_model import DIRECTORY, DrivenLog, random_step

@@ -9,7 +9,7 @@ from array import array
 import pytest
 
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.journal.sums_file import ChecksumFile
+from dqlite_py.journal.checksum_file import ChecksumFile
 from tests.kit.disk import PowerCut, SimulatedDisk
 
 PATH = "/db/one.sums"

@@ -21,11 +21,11 @@ from typing import Any
 import apsw
 import grpc
 
-from dqlite_py.api.status import grpc_status_of
+from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound, DqliteError
 from dqlite_py.pb import rpc_pb2, sql_pb2
 from dqlite_py.sql import values
-from dqlite_py.sqlite.statements import StatementError
+from dqlite_py.sqlite.user.statements import StatementError
 from tests.kit.fake_sql_database import FakeDatabase
 
 TRANSACTION_MAX_S = 5.0

@@ -15,10 +15,10 @@ from typing import Any
 import apsw
 
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sql import keys, values
+from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.machine import MAX_RESULT_BYTES, SqlCommand, SqlMachine
-from dqlite_py.sqlite.restore import UPLOAD_FILE, RestoreImage
-from dqlite_py.sqlite.statements import Row, StatementError, StatementRunner
+from dqlite_py.sqlite.user.restore import UPLOAD_FILE, RestoreImage
+from dqlite_py.sqlite.user.statements import Row, StatementError, StatementRunner
 from tests.kit.scratch import scratch_files
 
 PIECE_ROWS = 50
@@ -86,11 +86,11 @@ class FakeDatabase:
 
     def is_known(self, key: str) -> bool:
         """Tell whether a transaction with this key has been committed."""
-        return keys.find_record(self._session, key, b"") is not None
+        return idempotency.find_record(self._session, key, b"") is not None
 
     def remember(self, key: str) -> None:
         """Write down that the open transaction is committed under this key."""
-        keys.store_record(self._session, key, self.entry, b"", b"")
+        idempotency.store_record(self._session, key, self.entry, b"", b"")
 
     def step(self, request: sql_pb2.TransactRequest) -> sql_pb2.Result:
         """Run a statement, or write to a blob, in the open transaction. Raises StatementError."""

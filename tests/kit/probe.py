@@ -6,14 +6,14 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.assembly import ReplicaComponents
-from dqlite_py.replica.catalog import Catalog
-from dqlite_py.replica.driver import RaftDriver
-from dqlite_py.replica.hosted import HostedDatabase
-from dqlite_py.replica.leadership import Leadership
-from dqlite_py.replica.peer_port import PeerEventHandler
-from dqlite_py.replica.pipeline import WritePipeline
-from dqlite_py.replica.snapshot_receiver import SnapshotReceiver
-from dqlite_py.replica.snapshots import SnapshotSender
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.copy.snapshot_receiver import SnapshotReceiver
+from dqlite_py.replica.copy.snapshot_sender import SnapshotSender
+from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.network.peer_events import PeerEventHandler
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.replica.write.pipeline import WritePipeline
 
 
 class Probe:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any
 
-from dqlite_py.replica.counters import ReplicaCounters
-from dqlite_py.replica.env import ReplicaEnv
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.core.counters import ReplicaCounters
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.read_index import AppliedIndex
 
 
 def partial_env(**given: Any) -> ReplicaEnv:

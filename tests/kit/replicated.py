@@ -11,9 +11,9 @@ import apsw
 
 from dqlite_py.errors import KeyNotFound
 from dqlite_py.sqlite.database import BatchOutcome, Database
-from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.sqlite.user.integrity import database_problems
+from dqlite_py.vfs.file_header import empty_database_image
 from dqlite_py.vfs.frames import FrameBatch, decode, encode
-from dqlite_py.vfs.genesis import empty_database_image
 
 PAGE_SIZES = (512, 1024, 4096, 8192, 65536)
 Job = Callable[[apsw.Connection], Any]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from dqlite_py.replica.scratch import ScratchDirectory
+from dqlite_py.replica.storage.scratch import ScratchDirectory
 from tests.kit.disk import SimulatedDisk
 
 DIRECTORY = "/scratch"

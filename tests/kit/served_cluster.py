@@ -12,7 +12,7 @@ from typing import Any
 from dqlite_py.api.routes import CallContext, MethodKind, Route, as_message_list
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ServerConfig
-from dqlite_py.kv import running_lists
+from dqlite_py.kv import range_pins
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.server.services import ServerServices
 from dqlite_py.sql.machine import SqlMachine
@@ -42,9 +42,7 @@ class ServedReplica(SimReplica):
             signing=None, upkeep=SimpleNamespace(dates=SimpleNamespace(found=tuple))
         )
         membership: Any = SimpleNamespace(token=cluster_token(), origin=None, security=without_tls)
-        del self.parts.router._handlers[
-            running_lists.PIN_PEER_CALL
-        ]  # ``Services`` registers it again
+        del self.parts.router._handlers[range_pins.PIN_PEER_CALL]  # ``Services`` registers it again
         services = ServerServices(
             config, membership, self.replica, self.machine, self.parts.seams, self.cluster.limits
         )

@@ -24,11 +24,11 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import ConfState
-from dqlite_py.replica import catalog as catalogs
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
-from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
 from tests.kit.dbfile import SimulatedMainFiles
 from tests.kit.disk import PowerCut, SimulatedDisk

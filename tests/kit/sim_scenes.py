@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.replica import entries
-from dqlite_py.replica.entries import FramesEntry
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.entries import FramesEntry
+from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.seams import Worker
 from tests.kit.loop import quick_jobs, run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica

@@ -12,9 +12,9 @@ from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.witness import (
     Witness,
     WitnessLogLimits,
@@ -27,7 +27,7 @@ from tests.kit.loop import SimClock, SimWorkers
 from tests.kit.sim_cluster import CLUSTER_ID, SECRET, SMALL_STORAGE, SimCluster
 
 if TYPE_CHECKING:
-    from dqlite_py.replica.limits import ReplicaLimits
+    from dqlite_py.replica.core.limits import ReplicaLimits
 
 
 class SimWitness:

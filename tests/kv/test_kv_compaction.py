@@ -15,7 +15,7 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.kv import compaction, compactor, superseded
 from dqlite_py.kv.commands import CompactRowsRequest, KvCommand, KvCommandKind
-from dqlite_py.kv.committed import CommittedReader
+from dqlite_py.kv.committed_reader import CommittedReader
 from dqlite_py.kv.compactor import (
     AutoCompactor,
     CompactionPolicy,
@@ -24,7 +24,7 @@ from dqlite_py.kv.compactor import (
     RevisionCompactionPolicy,
 )
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.running_lists import PIN_TTL_S, RangePin
+from dqlite_py.kv.range_pins import PIN_TTL_S, RangePin
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put

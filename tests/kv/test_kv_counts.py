@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dqlite_py.kv.counts import (
+from dqlite_py.kv.count_cache import (
     MAX_CACHED_RANGE_KEY_BYTES,
     MAX_CACHED_RANGES,
     MIN_KEYS_TO_CACHE,

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dqlite_py.http.grpc.messages import ChunkedMessage
-from dqlite_py.kv import plain_rows, store
-from dqlite_py.kv.encoded import EncodedRangeResponse, encode_key_value
+from dqlite_py.kv import bulk_encoding, store
+from dqlite_py.kv.range_encoding import EncodedRangeResponse, encode_key_value
 from dqlite_py.kv.store import KeyRow
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -56,13 +56,15 @@ def test_sqlite_encodes_as_protobuf_does() -> None:
         insert = "INSERT INTO revisions(key, id, create_revision, version, lease, value)"
         list(session.execute(f"{insert} VALUES(?, ?, ?, ?, ?, ?)", row))
         expected.kvs.append(store.to_key_value(row))
-    found = plain_rows.encode_range(
+    found = bulk_encoding.encode_range(
         session, b"0", b"\0", store.UNBOUNDED_ID, limit=1000, max_bytes=1 << 20
     )
     assert found == (len(expected.kvs), expected.kvs[-1].key, expected.SerializeToString())
 
 
-@pytest.mark.parametrize("put", [{"lease": -7}, {"value": bytes(plain_rows.MAX_KEY_VALUE_BYTES)}])
+@pytest.mark.parametrize(
+    "put", [{"lease": -7}, {"value": bytes(bulk_encoding.MAX_KEY_VALUE_BYTES)}]
+)
 def test_a_row_that_is_not_plain_is_left_to_python(put: dict[str, Any]) -> None:
     etcd = SingleEtcd()
     etcd.grant(-7)
@@ -70,7 +72,7 @@ def test_a_row_that_is_not_plain_is_left_to_python(put: dict[str, Any]) -> None:
     etcd.put(b"b", **put)
     limits = {"limit": 2, "most_bytes": 1 << 20}
     arguments = (etcd.replica.session, b"a", b"c", store.UNBOUNDED_ID)
-    assert plain_rows.encode_range(*arguments, **limits) is None
+    assert bulk_encoding.encode_range(*arguments, **limits) is None
     assert etcd.keys(b"a", b"c") == [b"a", b"b"]
 
 

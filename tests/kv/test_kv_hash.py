@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv import hashkv, plain_rows, store
+from dqlite_py.kv import bulk_encoding, hashkv, store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.compactor import Compactor
 from dqlite_py.kv.hashkv import CorruptionChecker
-from dqlite_py.loop.askers import CURRENT_CLIENT
+from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import Member
 from tests.kit.loop import run_virtual
@@ -167,7 +167,7 @@ def test_rows_that_sqlite_encodes_count_as_all_others(monkeypatch: pytest.Monkey
     for together in (1, 2, 1000):
         monkeypatch.setattr("dqlite_py.kv.hashkv._BATCH_ROWS", together)
         found.append(etcd.hash().hash)
-    monkeypatch.setattr("dqlite_py.kv.plain_rows.encode_rows_for_hash", lambda *_, **__: None)
+    monkeypatch.setattr("dqlite_py.kv.bulk_encoding.encode_rows_for_hash", lambda *_, **__: None)
     found.append(etcd.hash().hash)
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_BYTES", 20_000)
     assert found == [etcd.hash().hash] * 4
@@ -206,7 +206,7 @@ def test_a_large_row_does_not_pass_through_all_superseded_ones(
     found = hashkv._find_superseded
     monkeypatch.setattr(hashkv, "_find_superseded", lambda *args: Ids(found(*args) or ()))
     etcd = SingleEtcd()
-    etcd.put(b"a", bytes(plain_rows.MAX_KEY_VALUE_BYTES))
+    etcd.put(b"a", bytes(bulk_encoding.MAX_KEY_VALUE_BYTES))
     etcd.put(b"b")
     etcd.compact_fully(3)
     etcd.put(b"b")

@@ -10,9 +10,9 @@ import pytest
 
 from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.kv import ranges
-from dqlite_py.kv.encoded import LazyRangeResponse
+from dqlite_py.kv.range_encoding import LazyRangeResponse
+from dqlite_py.kv.range_pins import RangePin
 from dqlite_py.kv.ranges import EncodedRangeRows, RangeCursor, RangeMeasurement
-from dqlite_py.kv.running_lists import RangePin
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import ALL, SingleEtcd

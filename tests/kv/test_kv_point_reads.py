@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv import committed
-from dqlite_py.kv.committed import MAX_READS_PER_BATCH
-from dqlite_py.loop.answers import Promise
-from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
+from dqlite_py.kv import committed_reader
+from dqlite_py.kv.committed_reader import MAX_READS_PER_BATCH
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
+from dqlite_py.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
 
@@ -42,7 +42,7 @@ def etcd() -> SingleEtcd:
 def counted(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> Counted:
     etcd.put(b"a", b"1")
     etcd.put(b"b", b"2")
-    monkeypatch.setattr(committed, "BATCH_TIME_SLICE_S", 60.0)  # however busy the machine is
+    monkeypatch.setattr(committed_reader, "BATCH_TIME_SLICE_S", 60.0)  # however busy the machine is
     return Counted(etcd, monkeypatch)
 
 
@@ -118,8 +118,10 @@ def test_a_crowd_does_not_keep_the_loop_for_itself(etcd: SingleEtcd, counted: Co
 def test_reads_that_take_long_leave_the_loop_to_others(
     etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch, few: int
 ) -> None:
-    monkeypatch.setattr(committed, "BATCH_TIME_SLICE_S", -1.0)  # each takes longer than a turn
-    monkeypatch.setattr(committed, "SLOW_BATCH_MAX_READS", few)
+    monkeypatch.setattr(
+        committed_reader, "BATCH_TIME_SLICE_S", -1.0
+    )  # each takes longer than a turn
+    monkeypatch.setattr(committed_reader, "SLOW_BATCH_MAX_READS", few)
 
     async def main() -> list[rpc.RangeResponse]:
         answers = [ask(etcd, key) for key in (b"a", b"b", b"a")]

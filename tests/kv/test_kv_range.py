@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from dqlite_py import errors
-from dqlite_py.kv import counts, encoded, ranges, store
+from dqlite_py.kv import count_cache, range_encoding, ranges, store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.kv.encoded import EncodedRangeResponse, LazyRangeResponse
+from dqlite_py.kv.range_encoding import EncodedRangeResponse, LazyRangeResponse
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import ALL, SingleEtcd, kv
 
@@ -22,9 +22,9 @@ Range = rpc.RangeRequest
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let clients get every list encoded, in pieces of a few keys."""
-    monkeypatch.setattr(encoded, "ENCODED_CHUNK_BYTES", 200)
-    monkeypatch.setattr(encoded, "LARGE_VALUE_BYTES", 4)
-    monkeypatch.setattr(counts, "MIN_KEYS_TO_CACHE", 1)
+    monkeypatch.setattr(range_encoding, "ENCODED_CHUNK_BYTES", 200)
+    monkeypatch.setattr(range_encoding, "LARGE_VALUE_BYTES", 4)
+    monkeypatch.setattr(count_cache, "MIN_KEYS_TO_CACHE", 1)
 
 
 @pytest.fixture
@@ -476,7 +476,7 @@ def test_a_list_that_comes_again_is_measured_by_its_changes(
     """``taken`` holds the length that was told against what came."""
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     monkeypatch.setattr(
-        "dqlite_py.kv.counts.CHANGE_TO_KEY_COST_RATIO", 0.01
+        "dqlite_py.kv.count_cache.CHANGE_TO_KEY_COST_RATIO", 0.01
     )  # however many these are
     rng, etcd = random.Random(seed), SingleEtcd()
 
@@ -552,7 +552,7 @@ def test_a_count_that_is_reckoned_on_is_the_one_counted_anew(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     rng = random.Random(seed)
-    monkeypatch.setattr(counts, "CHANGE_TO_KEY_COST_RATIO", rng.choice([0.01, 0.5, 4]))
+    monkeypatch.setattr(count_cache, "CHANGE_TO_KEY_COST_RATIO", rng.choice([0.01, 0.5, 4]))
     etcd, compacted = SingleEtcd(), 0
     for _ in range(300):
         key = b"%02d" % rng.randrange(50)

@@ -13,7 +13,7 @@ import apsw
 
 from dqlite_py.kv import ranges
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
-from dqlite_py.kv.committed import CommittedReader, CompactedDuringRead
+from dqlite_py.kv.committed_reader import CommittedReader, CompactedDuringRead
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2 as rpc

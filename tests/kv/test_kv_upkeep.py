@@ -10,7 +10,7 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.upkeep import KeyspaceMaintenance
+from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import SingleEtcd

@@ -8,9 +8,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from dqlite_py.errors import NoLeader
-from dqlite_py.metrics import text
+from dqlite_py.metrics import text_format
 from dqlite_py.metrics.catalogue import COUNTER, GAUGE, HISTOGRAM, METRIC_FAMILIES
-from dqlite_py.metrics.durations import Histogram
+from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import MetricsRegistry, MetricValues
 
 
@@ -28,7 +28,7 @@ def test_a_value_on_a_bound_belongs_below_it() -> None:
         histogram.observe(value)
     assert histogram.counts == [2, 2, 1]
     assert (histogram.count, histogram.total) == (5, 12.0)
-    lines = list(text.format_histogram("h", (("To", "a"),), histogram))
+    lines = list(text_format.format_histogram("h", (("To", "a"),), histogram))
     assert lines == [
         'h_bucket{To="a",le="1"} 2\n',
         'h_bucket{To="a",le="2"} 4\n',
@@ -39,7 +39,7 @@ def test_a_value_on_a_bound_belongs_below_it() -> None:
 
 
 def test_label_values_are_escaped() -> None:
-    line = text.format_sample("n", (("l", 'a"b\\c\nd'),), 1.5)
+    line = text_format.format_sample("n", (("l", 'a"b\\c\nd'),), 1.5)
     assert line == 'n{l="a\\"b\\\\c\\nd"} 1.5\n'
     assert samples(line) == {("n", frozenset({("l", 'a"b\\c\nd')})): 1.5}
 

@@ -40,7 +40,7 @@ MUTANTS: Final = (
     Mutant(
         name="prune-counts-a-damaged-snapshot",
         within="_expired_if_newest_is_good",
-        old="archive.verify_stored_snapshot(newest.file.path, archive.ignore_progress)",
+        old="snapshot_file.verify_stored_snapshot(newest.file.path, snapshot_file.ignore_progress)",
         new="None",
         slip="a snapshot with a readable manifest is taken to be good",
         breaks="the newest good snapshot of a timeline is never deleted",

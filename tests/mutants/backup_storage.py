@@ -89,7 +89,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="backup-compresses-at-the-default-level",
-        within="archive._COMPRESSION_LEVEL",
+        within="snapshot_file._COMPRESSION_LEVEL",
         old="1",
         new="6",
         slip="zlib's default seems fast enough",

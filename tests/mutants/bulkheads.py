@@ -89,7 +89,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-open-transactions-keep-their-pages",
-        within="uncommitted.account_frames",
+        within="transaction_memory.account_frames",
         old="sum(_USED_BYTES.copy().values()) > MAX_UNCOMMITTED_BYTES",
         new="False",
         slip="the limit of one transaction is taken to be enough",

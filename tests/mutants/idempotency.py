@@ -19,7 +19,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="superseded-request-counts-as-new",
-        within="keys.find_record",
+        within="idempotency.find_record",
         old="stored_key < key",
         new="stored_key != key",
         slip="a record under another key seems to say nothing about this one",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="expired-request-hides-behind-a-late-one",
-        within="keys.find_record",
+        within="idempotency.find_record",
         old="name is None",
         new="False",
         slip="a client's highest number seems to be its newest record",
@@ -49,7 +49,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="stored-response-is-for-any-user",
-        within="keys.find_record",
+        within="idempotency.find_record",
         old="user != name",
         new="False",
         slip="keys seem to be secret",
@@ -70,7 +70,7 @@ MUTANTS: Final = (
     Mutant(
         name="records-count-against-the-quota",
         within="enforce_quota",
-        old="keys.stored_bytes(session)",
+        old="idempotency.stored_bytes(session)",
         new="0",
         slip="the size of the file seems to be the user's",
         breaks="idempotency records are outside the quota",

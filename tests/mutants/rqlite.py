@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="truncated-dump-is-loaded",
-        within="rqlite_load._steps",
+        within="load._steps",
         old="ScriptStep('', ends_string=True, error=statement_error(NO_COMMIT_MESSAGE))",
         new="ScriptStep('', ends_string=True)",
         slip="the load is one transaction anyway, so COMMIT seems to be redundant",

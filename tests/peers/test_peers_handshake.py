@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.client.calls import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
+from dqlite_py.client.grpc_transport import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
 from dqlite_py.errors import AuthenticationFailed
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, TransportLimits
 from dqlite_py.peers.frames import decode_frame_body, encode_frame, read_frame_body

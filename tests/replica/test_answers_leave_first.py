@@ -17,7 +17,7 @@ from dqlite_py.raft import (
     Ready,
     Role,
 )
-from dqlite_py.replica.driver import RaftDriver
+from dqlite_py.replica.consensus.driver import RaftDriver
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 

@@ -18,10 +18,10 @@ from dqlite_py.raft import (
     Ready,
     Role,
 )
-from dqlite_py.replica.commit_pacing import ApplyBatcher
-from dqlite_py.replica.driver import RaftDriver
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.read_index import AppliedIndex
+from dqlite_py.replica.consensus.commit_pacing import ApplyBatcher
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.read_index import AppliedIndex
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 

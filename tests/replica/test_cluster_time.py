@@ -13,7 +13,11 @@ import pytest
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
+from dqlite_py.replica.consensus.cluster_time import (
+    CLOCK_TOLERANCE_S,
+    ClockOffset,
+    majority_clock_offset_s,
+)
 from tests.kit.loop import SimClock
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join

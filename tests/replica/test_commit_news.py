@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 
-from dqlite_py.replica.commit_pacing import CommitNotifier
+from dqlite_py.replica.consensus.commit_pacing import CommitNotifier
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import get, leader_of, others_than, play, put

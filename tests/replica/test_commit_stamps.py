@@ -13,8 +13,8 @@ import pytest
 from dqlite_py.errors import DqliteError, InvariantBroken, NewerFormat
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS
 from dqlite_py.raft import EntryKind, LogCompacted
-from dqlite_py.replica import entries
-from dqlite_py.replica.entries import CommitStamp, FramesEntry
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.entries import CommitStamp, FramesEntry
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import JoiningReplica, join, peer_url
 from tests.kit.sim_scenes import (

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import Catalog, StampState
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import Catalog, StampState
 from jepsen.nodes import released
 from jepsen.nodes.released import FIRST, SECOND
 from tests.kit.sim_cluster import SimCluster, SimReplica

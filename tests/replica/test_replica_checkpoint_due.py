@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, cast
 
-from dqlite_py.replica.checkpoints import Checkpointer
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.core.limits import ReplicaLimits
 from tests.kit.replica_env import partial_env
 
 LIMITS = ReplicaLimits()

@@ -12,8 +12,8 @@ import pytest
 
 from dqlite_py.errors import CopyRefused, DiskFailed, TooManyRequests
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.replica.entries import TransactionPartEntry, decode
-from dqlite_py.replica.export import MAX_OPEN_COPIES
+from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
+from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put, settle_follower
 from tests.kit.sql_cluster import NAME, SqlCluster, execute

@@ -10,11 +10,11 @@ import pytest
 
 from dqlite_py.errors import RequestTimeout
 from dqlite_py.raft import Entry, EntryKind, Message, MessageKind, Role
-from dqlite_py.replica.applier import EntryApplier
-from dqlite_py.replica.counters import ReplicaCounters
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.read_index import AppliedIndex, ReadBarrier
-from dqlite_py.replica.snapshot_receiver import SnapshotInstaller
+from dqlite_py.replica.apply.applier import EntryApplier
+from dqlite_py.replica.copy.snapshot_receiver import SnapshotInstaller
+from dqlite_py.replica.core.counters import ReplicaCounters
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
 from tests.kit.loop import SimClock, run_virtual
 from tests.kit.replica_env import partial_env
 

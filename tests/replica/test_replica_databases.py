@@ -16,7 +16,7 @@ from dqlite_py.errors import (
     LeaderChanged,
     TooManyDatabases,
 )
-from dqlite_py.replica.hosted import HostedDatabase
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,

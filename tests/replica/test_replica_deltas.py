@@ -10,9 +10,9 @@ import pytest
 from dqlite_py.errors import Fatal
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.raft import EntryKind
-from dqlite_py.replica import entries
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.entries import FramesEntry
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.vfs.frames import has_deltas
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica

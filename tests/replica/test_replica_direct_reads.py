@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
-from dqlite_py.sqlite import statements as direct
-from dqlite_py.sqlite.statements import DirectQueryResult, run_direct_query
+from dqlite_py.sqlite.user import statements as direct
+from dqlite_py.sqlite.user.statements import DirectQueryResult, run_direct_query
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play
 

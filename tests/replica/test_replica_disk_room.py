@@ -7,7 +7,7 @@ import errno
 from pathlib import Path
 
 from dqlite_py.errors import CopyRefused
-from dqlite_py.replica.space import SMALLEST_FLOORS
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,

@@ -11,8 +11,11 @@ import pytest
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.peers.contract import TransportCounters
 from dqlite_py.raft import RawNode
-from dqlite_py.replica.distances import PeerLatencyMonitor, recommended_election_timeout_ms
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.network.peer_latency import (
+    PeerLatencyMonitor,
+    recommended_election_timeout_ms,
+)
 from dqlite_py.status.findings import ClusterView, ServerReport, diagnose_cluster
 from tests.kit.loop import run_virtual
 from tests.kit.raft_cluster import Cluster

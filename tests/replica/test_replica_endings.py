@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from dqlite_py.errors import DiskFailed, InvariantBroken, NotLeader
-from dqlite_py.replica.owned_tasks import OwnedTasks
-from dqlite_py.replica.write_turns import fail_promise, resolve_promise
+from dqlite_py.replica.core.owned_tasks import OwnedTasks
+from dqlite_py.replica.write.write_queue import fail_promise, resolve_promise
 from tests.kit.loop import run_virtual
 
 

@@ -15,7 +15,7 @@ from dqlite_py.errors import CopyRefused, TooManyRequests
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
-from dqlite_py.replica.export import MAX_OPEN_COPIES
+from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import leader_of, others_than, play, put, put_many
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.write_turns import BatchDelay
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.write.write_queue import BatchDelay
 from tests.kit.loop import run_virtual
 
 LIMITS = ReplicaLimits(min_pipelined_batch_commands=40, batch_delay_s=0.003)

@@ -14,11 +14,11 @@ import apsw
 import pytest
 
 from dqlite_py.errors import CopyRefused, DamagedPage, NoSoundCopy, SnapshotDamaged
-from dqlite_py.replica import hosted
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.page_checks import find_btree_damage
-from dqlite_py.replica.space import SMALLEST_FLOORS
-from dqlite_py.vfs.sums import UNKNOWN_CHECKSUM
+from dqlite_py.replica.copy.scrubber import find_btree_damage
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.storage import hosted_database
+from dqlite_py.vfs.checksums import UNKNOWN_CHECKSUM
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenes import (
@@ -552,7 +552,7 @@ def test_what_is_written_until_another_file_comes_is_not_in_memory(tmp_path: Any
 def test_what_is_learned_of_a_large_file_is_stored_on_the_way(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted, "MAX_UNSAVED_CHECKSUMS", 8)
+    monkeypatch.setattr(hosted_database, "MAX_UNSAVED_CHECKSUMS", 8)
 
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, await filled(cluster))[0]

@@ -25,16 +25,16 @@ from dqlite_py.errors import (
     UnhealthyCluster,
 )
 from dqlite_py.raft import ConfChange, ConfChangeKind, ProposalDropped
-from dqlite_py.replica.catalog import Catalog, decode, encode, pack_member, unpack_member
-from dqlite_py.replica.contract import Member
-from dqlite_py.replica.member_changes import (
+from dqlite_py.replica.consensus.member_changes import (
     MemberChangeContext,
     apply_member_change,
     as_new_learner,
     validate_add,
     validate_remove,
 )
-from dqlite_py.replica.membership import MembershipChanger
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core.catalog import Catalog, decode, encode, pack_member, unpack_member
+from dqlite_py.replica.members.membership import MembershipChanger
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 

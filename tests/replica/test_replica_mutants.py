@@ -18,10 +18,10 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Message, MessageKind
 from dqlite_py.raft.election import TRANSFER_CONTEXT
-from dqlite_py.replica.applier import EntryApplier
-from dqlite_py.replica.databases import require_base_committed
-from dqlite_py.replica.hosted import SpeculativeBatch
-from dqlite_py.replica.read_index import ReadBarrier
+from dqlite_py.replica.apply.applier import EntryApplier
+from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.storage.database_set import require_base_committed
+from dqlite_py.replica.storage.hosted_database import SpeculativeBatch
 from dqlite_py.sqlite.database import CheckpointResult
 from tests.kit.disk import SimulatedDisk
 from tests.kit.loop import SimClock

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.replica import own_pages
+from dqlite_py.replica.copy import page_reuse
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
     assert_identical,
@@ -32,7 +32,7 @@ PAGE = 512
     ],
 )
 def test_what_is_lacking_is_sent_in_runs(own: list[int], runs: list[tuple[int, int]]) -> None:
-    found = own_pages.missing_ranges(bytes(own), 5 * PAGE, PAGE, 100 * PAGE)
+    found = page_reuse.missing_ranges(bytes(own), 5 * PAGE, PAGE, 100 * PAGE)
     assert list(found) == [(start * PAGE, end * PAGE) for start, end in runs]
 
 
@@ -53,7 +53,7 @@ def test_who_was_away_for_long_gets_what_has_changed(tmp_path: Path, knows: bool
             await leader.replica.checkpoint()
         await away.start()
         if not knows:
-            del away.parts.router._handlers[own_pages.PAGE_DIGESTS_CALL]
+            del away.parts.router._handlers[page_reuse.PAGE_DIGESTS_CALL]
         before_bytes = _sent_to(cluster, away.number)
         await cluster.wait_for(lambda: away.snapshots_received, "a snapshot")
         sent_bytes = _sent_to(cluster, away.number) - before_bytes
@@ -79,14 +79,14 @@ def test_who_is_asked_again_while_it_still_looks_goes_on(tmp_path: Path) -> None
         await away.start()
         asked = asyncio.Event()
         handlers = away.parts.router._handlers
-        look = handlers[own_pages.PAGE_DIGESTS_CALL]
+        look = handlers[page_reuse.PAGE_DIGESTS_CALL]
 
         async def own(payload: bytes) -> bytes:
             if away.sink._incoming is not None and away.sink._incoming.file_number:
                 asked.set()
             return await look(payload)
 
-        handlers[own_pages.PAGE_DIGESTS_CALL] = own
+        handlers[page_reuse.PAGE_DIGESTS_CALL] = own
         as_before = slow_down(away, "app-writer", 2.0)
         await asked.wait()
         cluster.network.drop_connections(leader.name, away.name)

@@ -15,9 +15,9 @@ from dqlite_py.errors import NotLeader, RequestTooLarge
 from dqlite_py.peers.contract import VersionRange
 from dqlite_py.raft import Message
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.databases import write_file_durably
-from dqlite_py.replica.entries import TransactionPartEntry, decode
-from dqlite_py.replica.snapshot_receiver import IncomingSnapshot
+from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
+from dqlite_py.replica.core.entries import TransactionPartEntry, decode
+from dqlite_py.replica.storage.database_set import write_file_durably
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     LateWorker,

@@ -18,10 +18,10 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
-from dqlite_py.replica.hosted import FileDamage
-from dqlite_py.replica.limits import ReplicaLimits
-from dqlite_py.replica.pipeline import WritePipeline
-from dqlite_py.replica.space_ledger import SpaceLedger
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.storage.hosted_database import FileDamage
+from dqlite_py.replica.write.pipeline import WritePipeline
+from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.sqlite.database import BatchOutcome
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import ReadInterrupted, ServerStopped, TooManyRequests
-from dqlite_py.loop import askers
-from dqlite_py.loop.askers import CURRENT_CLIENT
-from dqlite_py.replica import read_turns
-from dqlite_py.replica.read_turns import ReadScheduler
+from dqlite_py.loop import client_context
+from dqlite_py.loop.client_context import CURRENT_CLIENT
+from dqlite_py.replica.storage import read_scheduler
+from dqlite_py.replica.storage.read_scheduler import ReadScheduler
 from dqlite_py.sqlite.readers import ReadCancellation
 from tests.kit.loop import run_virtual
 
@@ -192,7 +192,7 @@ def test_a_read_that_is_given_up_while_it_runs_is_told_to_stop() -> None:
 def test_what_waits_is_bounded_at_the_cost_of_the_longest_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(read_turns, "MAX_WAITING_READS", 10)
+    monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def main() -> None:
         scene, flooder, other = Scene(threads=1), Client(), Client()
@@ -212,7 +212,7 @@ def test_what_waits_is_bounded_at_the_cost_of_the_longest_queue(
 
 def test_a_client_that_takes_no_answers_has_no_turn_until_it_does() -> None:
     async def main() -> None:
-        scene, slow, other = Scene(threads=1), askers.ClientState(), Client()
+        scene, slow, other = Scene(threads=1), client_context.ClientState(), Client()
         first = scene.ask(slow, "first", SMALL_S)
         held_back = scene.flood(slow, 5, SMALL_S)
         await begun(held_back)
@@ -233,10 +233,10 @@ def test_a_client_that_takes_no_answers_has_no_turn_until_it_does() -> None:
 def test_reads_that_are_held_back_count_and_end_with_the_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(read_turns, "MAX_WAITING_READS", 10)
+    monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def main() -> None:
-        scene, slow, other = Scene(threads=1), askers.ClientState(), Client()
+        scene, slow, other = Scene(threads=1), client_context.ClientState(), Client()
         slow.reads_paused = True
         held_back = scene.flood(slow, 10, SMALL_S)
         await begun(held_back)

@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, DqliteError, RequestTimeout
 from dqlite_py.raft import Message, MessageKind
-from dqlite_py.replica.read_index import ReadBarrier
+from dqlite_py.replica.core.read_index import ReadBarrier
 from tests.kit.loop import SimClock, run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import leader_of, others_than, play, put, put_many

@@ -13,8 +13,8 @@ from dqlite_py.errors import CorruptFile, DqliteError
 from dqlite_py.journal import base_index, manifest
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.hosted import HostedDatabase
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.database import Database
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.errors import InvariantBroken, LeaderChanged, NotLeader
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.raft import Entry, Message, MessageKind, Role
-from dqlite_py.replica import entries
+from dqlite_py.replica.core import entries
 from tests.kit.loop import SimWorker
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (

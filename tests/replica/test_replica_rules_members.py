@@ -15,8 +15,8 @@ from dqlite_py.errors import (
     TooManyLearners,
 )
 from dqlite_py.raft import ConfChange, EntryKind, decode_conf_change
+from dqlite_py.replica.consensus.member_changes import decode_change_context
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.member_changes import decode_change_context
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join, peer_url
 from tests.kit.sim_scenes import (

@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import DqliteError, LeaderChanged
 from dqlite_py.raft import SnapshotTemporarilyUnavailable
-from dqlite_py.replica.snapshot_receiver import IncomingSnapshot
+from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.errors import Compacted, DqliteError
-from dqlite_py.kv.upkeep import KeyspaceMaintenance
+from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import assert_identical, play, put

@@ -21,13 +21,11 @@ from dqlite_py.errors import (
     PeerFailed,
     SnapshotDamaged,
 )
+from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.journal.sums_file import ChecksumFile
 from dqlite_py.raft import ConfState
-from dqlite_py.replica import catalog, entries
-from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.snapshot_messages import (
+from dqlite_py.replica.copy.snapshot_format import (
     SnapshotChunk,
     SnapshotFile,
     SnapshotHeader,
@@ -38,7 +36,9 @@ from dqlite_py.replica.snapshot_messages import (
     encode_header,
     encode_int_pair,
 )
-from dqlite_py.replica.snapshot_receiver import SnapshotReceiver
+from dqlite_py.replica.copy.snapshot_receiver import SnapshotReceiver
+from dqlite_py.replica.core import catalog, entries
+from dqlite_py.replica.core.catalog import Catalog
 from tests.kit.disk import SimulatedDisk
 from tests.kit.replica_env import partial_env
 

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS
-from dqlite_py.replica.catalog import Catalog
 from dqlite_py.replica.contract import Member
-from dqlite_py.replica.peer_port import (
+from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.network.peer_events import (
     MAX_TRACKED_REJECTIONS,
     REJECTION_LOG_QUIET_S,
     RejectionLogLimiter,
 )
-from dqlite_py.replica.reachability import PeerView
+from dqlite_py.replica.network.reachability import PeerView
 from tests.kit.replica_env import partial_env
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put

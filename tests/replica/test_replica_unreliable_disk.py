@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedPage, DiskFailed
 from dqlite_py.raft import Message
-from dqlite_py.replica.snapshot_receiver import IncomingSnapshot
+from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from tests.kit.disk import failing_sync
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
@@ -54,7 +54,7 @@ def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: P
 def test_a_failed_sync_of_a_received_snapshot_stops_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dqlite_py.replica.file_copy.SYNC_INTERVAL_BYTES", 16 << 10)
+    monkeypatch.setattr("dqlite_py.replica.storage.file_copy.SYNC_INTERVAL_BYTES", 16 << 10)
 
     async def scene(cluster: SimCluster) -> None:
         _, behind = await leave_one_behind(cluster)

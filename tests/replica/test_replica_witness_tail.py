@@ -6,9 +6,9 @@ import msgpack
 import pytest
 
 from dqlite_py.errors import NewerFormat
-from dqlite_py.replica import catalog as catalogs
-from dqlite_py.replica.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import Catalog, pack_member, unpack_member
 from dqlite_py.replica.witness import WitnessLogLimits, WitnessRetention
 
 LIMITS = WitnessLogLimits(max_bytes=3200, max_entries=50)  # a step is 100 bytes

@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.errors import OutcomeUnknown, RequestRefused, ServerStopped, StatementFailed
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.page_checks import find_btree_damage
+from dqlite_py.replica.copy.scrubber import find_btree_damage
 from dqlite_py.sql.restore import UPLOAD_IDLE_TIMEOUT_S
 from tests.kit.sim_scenes import isolate, leader_of, others_than
 from tests.kit.sql_cluster import NAME, Talk, answer_to, execute, query, statement

@@ -12,10 +12,10 @@ import pytest
 
 from dqlite_py.errors import DatabaseNotFound, NoLeader, TooManyRequests
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.space import SMALLEST_FLOORS
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.sql.restore import MAX_UPLOADS, UPLOAD_IDLE_TIMEOUT_S
-from dqlite_py.sqlite.restore import PREPARED_FILE, UPLOAD_FILE, RestoreImage
-from dqlite_py.sqlite.statements import StatementError
+from dqlite_py.sqlite.user.restore import PREPARED_FILE, UPLOAD_FILE, RestoreImage
+from dqlite_py.sqlite.user.statements import StatementError
 from tests.kit.disk import SimulatedDisk
 from tests.kit.scratch import DIRECTORY, scratch_files
 from tests.kit.sim_scenes import assert_identical, leader_of, others_than

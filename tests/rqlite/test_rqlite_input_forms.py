@@ -7,8 +7,8 @@ import tracemalloc
 
 import pytest
 
-from dqlite_py.api.rqlite_json import parse_statements
-from dqlite_py.api.rqlite_steps import TransactionNesting
+from dqlite_py.api.sql_http.json_codec import parse_statements
+from dqlite_py.api.sql_http.script_parser import TransactionNesting
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.transaction_control import TransactionControl
 from tests.rqlite.asking import ask

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.api.rqlite_json import (
+from dqlite_py.api.sql_http.json_codec import (
     BLOB_ARRAY_CHUNK_BYTES,
     JsonWriter,
     RowsWriter,
     expand_blob_arrays,
     parse_statements,
 )
-from dqlite_py.api.rqlite_options import UrlOptions
+from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 
@@ -209,7 +209,7 @@ def test_a_statement_takes_little_more_memory_than_its_text() -> None:
     # Measure in a separate process, because tracemalloc does not see protobuf's memory.
     measured = """if True:
         from resource import RUSAGE_SELF, getrusage
-        from dqlite_py.api.rqlite_json import script, statements
+        from dqlite_py.api.sql_http.json_codec import script, statements
         script(b"a"), statements(b'["a"]')
         before_kib = getrusage(RUSAGE_SELF).ru_maxrss
         assert len(script(b"a;" * 200_000)) == 200_000

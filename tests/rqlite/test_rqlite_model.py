@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from dqlite_py.api.rqlite_answer import OUTCOME_UNKNOWN_MESSAGE
-from dqlite_py.api.rqlite_scripts import LEFT_OPEN_MESSAGE
+from dqlite_py.api.sql_http.response import OUTCOME_UNKNOWN_MESSAGE
+from dqlite_py.api.sql_http.scripts import LEFT_OPEN_MESSAGE
 from tests.kit.processes import Cluster, eventually
 from tests.rqlite.asking import Answer, ask
 

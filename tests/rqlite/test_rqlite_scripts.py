@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dqlite_py import sqltext
-from dqlite_py.api.rqlite_answer import NOT_RUN_MESSAGE
+from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE
 from jepsen.nodes import released
 from tests.kit.processes import Cluster
 from tests.kit.released import released_server, runs_as

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from dqlite_py.api.rqlite_answer import (
+from dqlite_py.api.error_codes import Code
+from dqlite_py.api.sql_http.options import UrlOptions
+from dqlite_py.api.sql_http.response import (
     NOT_RUN_MESSAGE,
     OUTCOME_UNKNOWN_MESSAGE,
     BufferedResponse,
     ResultsWriter,
 )
-from dqlite_py.api.rqlite_options import UrlOptions
-from dqlite_py.api.rqlite_statements import HttpStatementRunner
-from dqlite_py.api.status import Code
+from dqlite_py.api.sql_http.statements import HttpStatementRunner
 from dqlite_py.errors import LeaderChanged
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.loop.aside import BoundedExecutor
+from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.web_client import RecordedAnswer
 

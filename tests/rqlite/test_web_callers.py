@@ -7,7 +7,7 @@ import base64
 
 import pytest
 
-from dqlite_py.api.web_callers import HttpAuthenticator
+from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.auth.refusals import WrongPassword
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import WebRequest

@@ -24,7 +24,7 @@ from typing import Any
 
 from dqlite_py.errors import DiskFailed, ReadersBusy
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.replica.hosted import HostedDatabase
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.checkpoint import CheckpointResult
 from tests.kit.disk import PowerCut
 from tests.kit.loop import run_virtual

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from dqlite_py.raft import Entry, EntryKind
-from dqlite_py.replica.entries import CommitStamp, stamp_of
+from dqlite_py.replica.core.entries import CommitStamp, stamp_of
 from tests.simulation.consensus import require
 from tests.simulation.coverage import Coverage
 

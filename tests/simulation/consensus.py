@@ -16,8 +16,8 @@ from dqlite_py.raft import (
     RawNode,
     decode_conf_change,
 )
-from dqlite_py.replica import entries as codec
-from dqlite_py.replica.entries import FramesEntry, TransactionPartEntry
+from dqlite_py.replica.core import entries as codec
+from dqlite_py.replica.core.entries import FramesEntry, TransactionPartEntry
 from tests.simulation.coverage import Coverage
 
 _LEADERS_OWN = frozenset({MessageKind.APP, MessageKind.HEARTBEAT, MessageKind.SNAP})

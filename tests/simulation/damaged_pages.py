@@ -22,8 +22,8 @@ from unittest.mock import patch
 import apsw
 
 from dqlite_py.errors import CorruptFile, DqliteError, StatementFailed
-from dqlite_py.kv.encoded import EncodedRangeResponse
-from dqlite_py.kv.upkeep import KeyspaceMaintenance
+from dqlite_py.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import DatabaseCopy
@@ -285,7 +285,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
 
     small: dict[str, Any] = {"MEMORY_BYTES": 8 << 10, "PIECE_BYTES": 8 << 10}
     with (
-        patch.multiple("dqlite_py.sql.pieces", **small),  # query results wait in a file
+        patch.multiple("dqlite_py.sql.result_stream", **small),  # query results wait in a file
         patch("dqlite_py.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many parts
     ):
         play(folder, scene, seed=seed, limits=limits, kind=SqlCluster)

@@ -17,7 +17,7 @@ from typing import Any, Final
 from dqlite_py.errors import DqliteError, OutcomeUnknown, RequestRefused
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.space import FreeSpaceFloors
+from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import assert_identical, leader_of, play, put
 from tests.kit.sql_cluster import SqlCluster, SqlReplica, Talk, answer_to, statement

@@ -27,21 +27,21 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from dqlite_py.cluster import beginning as origins
+from dqlite_py.cluster import initial_state as origins
 from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeService
-from dqlite_py.cluster.beginning import ClusterOrigin, InitialState, store_initial_state
+from dqlite_py.cluster.bootstrap import (
+    BootstrapCandidate,
+    BootstrapCredential,
+    BootstrapRoster,
+    ClusterBootstrap,
+)
 from dqlite_py.cluster.first_start import (
     REMOTE_DIAL_WAIT_S,
     create_single_member_cluster,
     detect_existing_cluster,
     rejoin_roster,
 )
-from dqlite_py.cluster.gathering import (
-    BootstrapCandidate,
-    BootstrapCredential,
-    BootstrapRoster,
-    ClusterBootstrap,
-)
+from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, store_initial_state
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import load
 from dqlite_py.errors import DqliteError, StartRefused

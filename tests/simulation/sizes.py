@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 from typing import Any, Final
 
-from dqlite_py.replica.limits import ReplicaLimits
+from dqlite_py.replica.core.limits import ReplicaLimits
 from tests.kit.sim_cluster import SMALL_LIMITS
 
 KIB: Final = 1 << 10

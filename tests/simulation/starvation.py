@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 
 from dqlite_py import errors
-from dqlite_py.replica.catalog import PRIMARY_DATABASE
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import join

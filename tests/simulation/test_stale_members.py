@@ -18,7 +18,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals
-from dqlite_py.cluster.join import (
+from dqlite_py.cluster.join_protocol import (
     JOIN_PROTOCOL_VERSION,
     NONCE_BYTES,
     JoinNonces,

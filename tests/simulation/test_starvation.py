@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.replica import catch_up
+from dqlite_py.replica.copy import log_retention
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,
@@ -97,12 +97,12 @@ def test_a_member_that_installs_slowly_continues_from_the_log(tmp_path: Path) ->
 
 def test_a_member_that_is_stuck_in_an_installation_does_not_pin_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        await installing(cluster, 2 * catch_up.CATCH_UP_RETENTION_S)
+        await installing(cluster, 2 * log_retention.CATCH_UP_RETENTION_S)
         leader = leader_of(cluster)
         sent = leader.snapshots.retention_index
         assert sent is not None
         leader.snapshots.send = lambda message: None  # type: ignore[method-assign]
-        await asyncio.sleep(catch_up.CATCH_UP_RETENTION_S + SLOW_INSTALL_S)
+        await asyncio.sleep(log_retention.CATCH_UP_RETENTION_S + SLOW_INSTALL_S)
         await write_and_trim(leader)
         assert leader.first_index > sent + 1
 

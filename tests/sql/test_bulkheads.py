@@ -14,12 +14,12 @@ import pytest
 
 from dqlite_py.auth.state import AuthState, Caller, User
 from dqlite_py.errors import TooManyRequests
-from dqlite_py.loop.aside import BoundedExecutor
+from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql import admission, short, writer_shares
+from dqlite_py.sql import admission, inline_query, writer_shares
 from dqlite_py.sql.restore import MAX_UPLOADS
-from dqlite_py.sqlite import uncommitted
+from dqlite_py.sqlite import transaction_memory
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, put, put_many, slow_down
 from tests.kit.sql_cluster import NAME, SqlReplica, Talk, answer_to, execute, query, statement
@@ -266,7 +266,7 @@ def test_transactions_of_users_alternate(tmp_path: Path) -> None:
 def test_open_transactions_share_one_bound_on_their_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(uncommitted, "MAX_UNCOMMITTED_BYTES", 300_000)
+    monkeypatch.setattr(transaction_memory, "MAX_UNCOMMITTED_BYTES", 300_000)
 
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
@@ -318,7 +318,9 @@ def test_a_slow_query_on_the_loop_sends_all_queries_to_threads_for_a_while(
         now_s = leader.sql._inline._now_s
         with monkeypatch.context() as slow:
             slow.setattr(leader.sql._inline, "_now_s", lambda: now_s() + next(readings) / 100)
-            slow.setattr(short, "time", SimpleNamespace(thread_time=lambda: next(readings) / 100))
+            slow.setattr(
+                inline_query, "time", SimpleNamespace(thread_time=lambda: next(readings) / 100)
+            )
             await read(leader, "SELECT 1")  # from now on CPU time is measured
             await read(leader, "SELECT 1")
         await read(leader, "SELECT 2")

@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.errors import TooManyRequests
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant, charged_to
-from dqlite_py.replica import read_turns
+from dqlite_py.replica.storage import read_scheduler
 from tests.kit.loop import run_virtual
 from tests.replica.test_replica_read_turns import Client, Scene
 
@@ -98,7 +98,7 @@ def test_a_user_with_many_connections_leaves_a_reader_thread_free() -> None:
 
 
 def test_a_full_read_queue_refuses_the_user_with_the_most(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_turns, "MAX_WAITING_READS", 10)
+    monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def scene() -> None:
         one, clients = Scene(threads=1), [Client() for _ in range(11)]

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.errors import OutcomeUnknown, PeerFailed
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.older_leaders import CONNECTION_STATE_SUFFIX
+from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import leader_of, others_than
 from tests.kit.sql_cluster import Talk, execute, query

@@ -16,7 +16,7 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.feed import decode_changes
-from dqlite_py.sqlite import change_log, renewal
+from dqlite_py.sqlite.user import change_log, reindex
 from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play, put_many
 from tests.kit.sql_cluster import NAME, SqlCluster, Talk, answer_to, execute, query, statement
 
@@ -94,7 +94,7 @@ async def changes_in_a_trigger(member):
 
 
 async def stamps(member):
-    names = f"SELECT count(*) FROM sqlite_schema WHERE name GLOB '{renewal.VERSION_STAMP_PREFIX}*'"
+    names = f"SELECT count(*) FROM sqlite_schema WHERE name GLOB '{reindex.VERSION_STAMP_PREFIX}*'"
     return (await on_a_reader(member, names))[0][0]
 
 
@@ -285,7 +285,7 @@ def test_data_version_and_conflict_detection_notice_a_change(tmp_path, event):
 def test_a_cached_count_of_keys_follows_changes_that_arrive_from_another_leader(
     tmp_path, monkeypatch, is_snapshot
 ):
-    monkeypatch.setattr("dqlite_py.kv.counts.MIN_KEYS_TO_CACHE", 1)
+    monkeypatch.setattr("dqlite_py.kv.count_cache.MIN_KEYS_TO_CACHE", 1)
 
     async def scene(cluster):
         member = await prepared(cluster)

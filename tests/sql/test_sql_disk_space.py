@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.errors import NoSpace
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.replica.space import SMALLEST_FLOORS as FLOORS
-from dqlite_py.replica.space import FreeSpaceFloors
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS as FLOORS
+from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenes import leader_of, others_than, outcome_of, play, put

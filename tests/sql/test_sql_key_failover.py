@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql import key_table, keys
+from dqlite_py.sql import idempotency, idempotency_table
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import leader_of
 from tests.kit.sql_cluster import NAME, Talk, execute, query, statement
@@ -38,7 +38,7 @@ class Clients:
                 member, statement(INSERT, (key, size_bytes)), idempotency_key=key
             )
         except DqliteError as error:
-            outcome = "refused" if isinstance(error, keys.KeyForgotten) else "lost"
+            outcome = "refused" if isinstance(error, idempotency.KeyForgotten) else "lost"
         else:
             rowid = response.results[0].rows[0].values[0].integer
             outcome = "repeated" if key in self.rowids else "executed"
@@ -66,8 +66,8 @@ class Clients:
 def test_writes_take_effect_once_and_in_order_across_failovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(key_table, "MAX_RECORD_BYTES", 2500)
-    monkeypatch.setattr(key_table, "MAX_RESPONSE_BYTES", 7000)
+    monkeypatch.setattr(idempotency_table, "MAX_RECORD_BYTES", 2500)
+    monkeypatch.setattr(idempotency_table, "MAX_RESPONSE_BYTES", 7000)
 
     async def scene(cluster: SimCluster) -> None:
         clients = Clients(cluster, random.Random(seed))

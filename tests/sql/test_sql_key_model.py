@@ -1,7 +1,7 @@
 """Idempotency records under random requests, duplicates, floods, rollbacks and older leaders.
 
 The model is the list of requests that have taken effect. An older leader runs the module
-``sql/keys.py`` of the second release on the same table; that of the first differs in an import.
+``sql/idempotency.py`` of the second release on the same table; that of the first differs in an import.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import apsw
 import pytest
 
 from dqlite_py.errors import DqliteError, OutcomeUnknown
-from dqlite_py.sql import key_table, keys
-from dqlite_py.sql.key_table import IdempotencyTable
+from dqlite_py.sql import idempotency, idempotency_table
+from dqlite_py.sql.idempotency_table import IdempotencyTable
 from jepsen.nodes.released import SECOND, source
 
 KEPT_ENTRIES, RECORD_BYTES, RESPONSE_BYTES = 150, 6_000, 100_000
@@ -35,7 +35,7 @@ class Request(NamedTuple):
 
     @property
     def fingerprint(self) -> bytes:
-        return b"" if self.is_commit else keys.fingerprint(self.key.encode())
+        return b"" if self.is_commit else idempotency.fingerprint(self.key.encode())
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def released() -> Iterator[dict[str, Any]]:
     """The globals of the released module, whose errors must not replace today's on the wire."""
     registry = dict(DqliteError.registry)
     DqliteError.registry.clear()
-    module = runpy.run_path(str(source(SECOND) / "dqlite_py/sql/keys.py"))
+    module = runpy.run_path(str(source(SECOND) / "dqlite_py/sql/idempotency.py"))
     DqliteError.registry.update(registry)
     module["find"].__globals__["KEPT_ENTRIES"] = KEPT_ENTRIES
     yield module
@@ -52,9 +52,9 @@ def released() -> Iterator[dict[str, Any]]:
 
 @pytest.fixture
 def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[apsw.Connection]:
-    monkeypatch.setattr(keys, "RETAINED_ENTRIES", KEPT_ENTRIES)
-    monkeypatch.setattr(key_table, "MAX_RECORD_BYTES", RECORD_BYTES)
-    monkeypatch.setattr(key_table, "MAX_RESPONSE_BYTES", RESPONSE_BYTES)
+    monkeypatch.setattr(idempotency, "RETAINED_ENTRIES", KEPT_ENTRIES)
+    monkeypatch.setattr(idempotency_table, "MAX_RECORD_BYTES", RECORD_BYTES)
+    monkeypatch.setattr(idempotency_table, "MAX_RESPONSE_BYTES", RESPONSE_BYTES)
     with closing(apsw.Connection(":memory:")) as connection:
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE t(a)")
         yield connection
@@ -113,7 +113,7 @@ class Leader:
         if self.is_older:
             known = self.released["find"](session, key, self.newest, fingerprint)
         else:
-            known = keys.find_record(session, key, fingerprint, request.user)
+            known = idempotency.find_record(session, key, fingerprint, request.user)
         if known is not None:
             assert key in self.executed
             assert known[1] == request.response
@@ -124,7 +124,9 @@ class Leader:
         if self.is_older:
             self.released["store"](session, *record)
         else:
-            keys.store_record(session, *record, request.user, run_cleanup=not self.has_written)
+            idempotency.store_record(
+                session, *record, request.user, run_cleanup=not self.has_written
+            )
         return "executed"
 
 
@@ -206,7 +208,7 @@ def test_a_client_has_one_record_however_much_it_writes(session: Any, released: 
         leader.deliver(sequenced(1, number, response=bytes(number * 37 % 700)))
         leader.end_entry()
     assert session.execute("SELECT count(*) FROM _dqlite_requests WHERE key GLOB '2:*'").get == 1
-    assert keys.stored_bytes(session) < 4 * 4096
+    assert idempotency.stored_bytes(session) < 4 * 4096
 
 
 @pytest.mark.parametrize("response_bytes", [2, 1_000, 30_000])
@@ -237,9 +239,9 @@ def test_a_record_is_only_for_its_user(session: Any, released: Any) -> None:
     leader = Leader(session, released)
     for request in (leader.plain("key"), sequenced(1, 1)):
         leader.deliver(request)
-        with pytest.raises(keys.InvalidKey):
+        with pytest.raises(idempotency.InvalidKey):
             leader.deliver(request._replace(user="bob"))
-    with pytest.raises(keys.InvalidKey):
+    with pytest.raises(idempotency.InvalidKey):
         leader.deliver(sequenced(1, 2, "bob"))
 
 
@@ -251,8 +253,8 @@ def test_the_table_of_a_release_shrinks_in_steps(session: Any, released: Any) ->
         leader.deliver(request)
     leader.end_entry()
     leader.is_older = False
-    keys.migrate_table(session)
-    assert keys.stored_bytes(session) > 10_000_000
+    idempotency.migrate_table(session)
+    assert idempotency.stored_bytes(session) > 10_000_000
     pages = [session.pragma("page_count")]
     for number in range(1, 15):
         leader.deliver(sequenced(1, number))

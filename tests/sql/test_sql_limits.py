@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from dqlite_py.sql.limits import CpuDeadline
-from dqlite_py.sqlite.statements import SQLITE_INTERRUPT
+from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import leader_of
 from tests.kit.sql_cluster import Talk, execute, query

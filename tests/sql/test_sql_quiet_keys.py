@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.sql import keys
+from dqlite_py.sql import idempotency
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import leader_of, put_many
 from tests.kit.sql_cluster import execute, query
@@ -18,7 +18,7 @@ INSERT = "INSERT INTO t(b) VALUES('x') RETURNING a"
 def test_a_new_key_is_accepted_after_a_long_idle_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keys, "RETAINED_ENTRIES", 20)
+    monkeypatch.setattr(idempotency, "RETAINED_ENTRIES", 20)
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -35,7 +35,7 @@ def test_a_new_key_is_accepted_after_a_long_idle_period(
 def test_a_request_is_remembered_although_the_one_before_it_was_long_ago(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keys, "RETAINED_ENTRIES", 20)
+    monkeypatch.setattr(idempotency, "RETAINED_ENTRIES", 20)
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

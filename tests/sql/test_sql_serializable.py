@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.errors import DqliteError, RequestRefused
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import SQLITE_BUSY_SNAPSHOT
+from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT
 from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair
 from tests.kit.sim_cluster import SimCluster, SimReplica

@@ -12,9 +12,9 @@ import pytest
 
 from dqlite_py.errors import DatabaseNotFound, NoLeader, OutcomeUnknown, RequestTimeout
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.replica.read_turns import MAX_READ_ATTEMPTS
-from dqlite_py.sql import keys, machine, pieces
-from dqlite_py.sql.keys import InvalidKey, KeyForgotten
+from dqlite_py.replica.storage.read_scheduler import MAX_READ_ATTEMPTS
+from dqlite_py.sql import idempotency, machine, result_stream
+from dqlite_py.sql.idempotency import InvalidKey, KeyForgotten
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,
@@ -165,7 +165,7 @@ def test_a_request_repeated_under_its_key_takes_effect_once(tmp_path: Path) -> N
 def test_a_key_that_may_have_been_forgotten_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keys, "RETAINED_ENTRIES", 20)
+    monkeypatch.setattr(idempotency, "RETAINED_ENTRIES", 20)
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -265,7 +265,7 @@ def test_a_statement_has_limits_of_time_rows_and_bytes(
         leader = leader_of(cluster)
         assert (await query(leader, endless, max_rows=3))[0] == [1, 2, 3]
         assert (await execute(leader, endless)).error.name == "SQLITE_TOOBIG"
-        monkeypatch.setattr(pieces, "MAX_BUFFER_BYTES", 200_000)
+        monkeypatch.setattr(result_stream, "MAX_BUFFER_BYTES", 200_000)
         rows, _ = await query(leader, f"{endless} LIMIT 50000")  # most of it from a file
         assert rows == list(range(1, 50_001))
         spooled = [path for path in leader.disk.files() if "/export/" in path]

@@ -14,7 +14,7 @@ from dqlite_py.auth.refusals import UserEmpty
 from dqlite_py.auth.state import AuthState
 from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql import short
+from dqlite_py.sql import inline_query
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, statement
@@ -110,7 +110,7 @@ def test_a_slow_query_loses_its_eligibility_only_if_it_read_the_disk(
         assert isinstance(leader, SqlReplica)
         blocks = count() if reads_disk else repeat(0)
         monkeypatch.setattr(
-            short.resource, "getrusage", lambda _: SimpleNamespace(ru_inblock=next(blocks))
+            inline_query.resource, "getrusage", lambda _: SimpleNamespace(ru_inblock=next(blocks))
         )
         seconds = count()
         monkeypatch.setattr(leader.sql._inline, "_now_s", lambda: float(next(seconds)))

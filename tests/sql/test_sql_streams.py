@@ -11,8 +11,8 @@ import pytest
 
 from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql import pieces
-from dqlite_py.sql.pieces import ResultStream
+from dqlite_py.sql import result_stream
+from dqlite_py.sql.result_stream import ResultStream
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, play
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
@@ -66,8 +66,8 @@ def test_the_first_chunk_is_small_and_carries_the_version(tmp_path: Path) -> Non
         assert rows_of(answer) == [(x, 1) for x in range(1, MANY + 1)]
         assert answer[0].version == version
         assert [column.name for column in answer[0].columns][:1] == ["x"]
-        assert answer[0].ByteSize() < pieces.FIRST_CHUNK_BYTES
-        assert max(len(piece.rows) for piece in answer) == pieces.MAX_MESSAGE_ROWS
+        assert answer[0].ByteSize() < result_stream.FIRST_CHUNK_BYTES
+        assert max(len(piece.rows) for piece in answer) == result_stream.MAX_MESSAGE_ROWS
 
     play_sql(tmp_path, scene)
 
@@ -248,7 +248,7 @@ def test_a_query_cannot_run_ahead_of_its_client_without_limit(
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
 
     async def scene(cluster: SimCluster) -> None:
-        monkeypatch.setattr(pieces, "MAX_SPOOL_BYTES", 1_000_000)
+        monkeypatch.setattr(result_stream, "MAX_SPOOL_BYTES", 1_000_000)
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
         request = pb.QueryRequest(database=NAME, statement=statement(endless))

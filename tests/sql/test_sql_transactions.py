@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.auth.state import AuthState
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.statements import SQLITE_ABORT_ROLLBACK
+from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
     assert_identical,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.sqlite.statements import SQLITE_ABORT_ROLLBACK
+from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, play, slow_down
 from tests.kit.sql_cluster import NAME, SqlCluster, Talk, execute, query

@@ -14,17 +14,17 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.api.rqlite_load import UploadedBody
+from dqlite_py.api.sql_http.load import UploadedBody
 from dqlite_py.backup import database_file
 from dqlite_py.client.dump import open_file
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.loop.aside import BoundedExecutor
+from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.sql.watchdog import run_watchdog
-from dqlite_py.sqlite import excerpts
-from dqlite_py.sqlite.connection_state import ConnectionState
-from dqlite_py.sqlite.costs import CostlyCalls
-from dqlite_py.sqlite.parameters import PositionalStatement
-from dqlite_py.sqlite.statements import StatementError, StatementRunner
+from dqlite_py.sqlite.user import fts_snippets
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.function_costs import CostlyCalls
+from dqlite_py.sqlite.user.parameters import PositionalStatement
+from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
 
 BUDGET_BYTES = 16 << 20
 
@@ -39,7 +39,7 @@ def small_budget() -> Iterator[None]:
     "analyze",
     [
         CostlyCalls,
-        lambda sql: excerpts.add_match_checks(sql, ()),
+        lambda sql: fts_snippets.add_match_checks(sql, ()),
         lambda sql: PositionalStatement.rewrite_if_needed(sql, bool),
     ],
     ids=["costs", "excerpts", "parameters"],

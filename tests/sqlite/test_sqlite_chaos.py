@@ -13,11 +13,11 @@ from random import Random
 import pytest
 
 from dqlite_py.journal.undo_file import UndoFile
-from dqlite_py.replica.databases import restore_undo_pages
+from dqlite_py.replica.storage.database_set import restore_undo_pages
 from dqlite_py.sqlite.database import BatchOutcome, Database
-from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.sqlite.user.integrity import database_problems
+from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.frames import FrameBatch, PreviousPageReader, encode
-from dqlite_py.vfs.sums import PageChecksums
 from tests.kit.dbfile import SimulatedMainFiles
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.replicated import HandClock, Workload, assert_equal, execute, image

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from dqlite_py import sqltext
-from dqlite_py.sqlite.connection_state import ConnectionState
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.statements import ExecutionResult, StatementError, StatementRunner
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.statements import ExecutionResult, StatementError, StatementRunner
 from tests.kit.replicated import create, execute
 from tests.sqlite.test_sqlite_statements import attempt
 

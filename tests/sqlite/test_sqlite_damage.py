@@ -16,8 +16,8 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedPage, Fatal
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.integrity import database_problems
-from dqlite_py.vfs.sums import PageChecksums
+from dqlite_py.sqlite.user.integrity import database_problems
+from dqlite_py.vfs.checksums import PageChecksums
 from tests.kit.replicated import HandClock, create, execute, replicate, statement
 
 PAGE_BYTES = 512

@@ -10,10 +10,10 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.sqlite import functions
-from dqlite_py.sqlite.guard import Authorizer
-from dqlite_py.sqlite.lending import AppFunctions
-from dqlite_py.sqlite.statements import StatementError, StatementRunner, run_direct_query
+from dqlite_py.sqlite.user import django_functions
+from dqlite_py.sqlite.user.app_functions import AppFunctions
+from dqlite_py.sqlite.user.authorizer import Authorizer
+from dqlite_py.sqlite.user.statements import StatementError, StatementRunner, run_direct_query
 from tests.kit.requirements import require_module
 
 MOMENTS = ["2026-03-29 02:30:00", "2024-12-30 23:59:59.123456", "1999-01-03", "0999-05-06 07:08:09"]
@@ -188,7 +188,7 @@ def test_an_application_function_of_the_same_name_overrides_for_one_query() -> N
 def test_the_functions_are_not_allowed_in_a_schema() -> None:
     connection = apsw.Connection(":memory:")
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)  # as in ``connections``
-    functions.register_functions(connection, Authorizer.for_connection(connection))
+    django_functions.register_functions(connection, Authorizer.for_connection(connection))
     connection.execute("CREATE TABLE t(x)")
     for sql in ("CREATE INDEX i ON t(md5(x))", "CREATE TABLE u(x, y AS (md5(x)) STORED)"):
         with pytest.raises(apsw.SQLError, match="unsafe use of md5"):

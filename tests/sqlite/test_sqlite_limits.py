@@ -15,16 +15,17 @@ import pytest
 
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.watchdog import run_watchdog
-from dqlite_py.sqlite import change_log, temporary_files
+from dqlite_py.sqlite import temporary_files
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.statements import (
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StopReason
+from dqlite_py.sqlite.temporary_files import TemporaryFiles
+from dqlite_py.sqlite.user import change_log
+from dqlite_py.sqlite.user.statements import (
     ExecutionResult,
     StatementError,
     StatementRunner,
     run_direct_query,
 )
-from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StopReason
-from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
 from tests.kit import hostile_sql

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.sqlite.matching import MAX_REWRITTEN_CHARS, rewrite_indexed_expressions
+from dqlite_py.sqlite.user.index_rewrite import MAX_REWRITTEN_CHARS, rewrite_indexed_expressions
 
 
 class Table:

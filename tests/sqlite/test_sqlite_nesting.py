@@ -10,8 +10,8 @@ from typing import Any
 import apsw
 import pytest
 
-from dqlite_py.sqlite.statements import StatementError, StatementRunner
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
+from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
 
 TERMS = " UNION ALL SELECT 1" * 498
 ROWS = ", (random())" * 3100

@@ -19,8 +19,8 @@ from dqlite_py.errors import (
     TooManyRequests,
 )
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.integrity import database_problems
 from dqlite_py.sqlite.readers import ReadCancellation
+from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch
 from tests.kit.replicated import HandClock, assert_equal, create, execute, replicate, statement
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.sqlite import renewal
 from dqlite_py.sqlite.connections import SQLITE_VERSION
-from dqlite_py.sqlite.guard import schema_token
+from dqlite_py.sqlite.user import reindex
+from dqlite_py.sqlite.user.authorizer import schema_token
 from tests.kit.older_sqlite import require_older_sqlite, run_on_older
 
 TABLE = """CREATE TABLE t(id INTEGER PRIMARY KEY, r REAL, name TEXT, state TEXT, gone DATE, length,
@@ -64,7 +64,7 @@ def test_version_dependent_indexes_are_recognized(index: str) -> None:
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute(f"CREATE INDEX i {index}")
-    assert bool(renewal.version_dependent_indexes(session)) is (index in DOUBTFUL)
+    assert bool(reindex.version_dependent_indexes(session)) is (index in DOUBTFUL)
 
 
 def made_by_older(path: Path, *indexes: str) -> apsw.Connection:
@@ -81,9 +81,9 @@ def problems(session: apsw.Connection) -> list[str]:
 def test_an_index_built_by_an_older_version_is_rebuilt(tmp_path: Path) -> None:
     session = made_by_older(tmp_path / "file", *DOUBTFUL)
     assert "row 3 missing from index i0" in problems(session)
-    assert not renewal.has_current_version_stamp(session)
-    assert renewal.rebuild_stale_indexes(session) == []
-    assert renewal.has_current_version_stamp(session)
+    assert not reindex.has_current_version_stamp(session)
+    assert reindex.rebuild_stale_indexes(session) == []
+    assert reindex.has_current_version_stamp(session)
     assert problems(session) == ["ok"]
     session.execute("UPDATE t SET name = 'null'")  # stored columns are computed again
     session.execute("DELETE FROM t WHERE id % 3 = 0")
@@ -104,8 +104,8 @@ def test_an_index_that_cannot_be_rebuilt_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = made_by_older(tmp_path / "file", "ON t(r || '')", "ON t(kept)", "ON t(lower(name))")
-    monkeypatch.setattr(renewal, "MAX_REINDEX_BYTES", 0)
-    dropped = renewal.rebuild_stale_indexes(session)
+    monkeypatch.setattr(reindex, "MAX_REINDEX_BYTES", 0)
+    dropped = reindex.rebuild_stale_indexes(session)
     assert [one.index_name for one in dropped] == ["i0", "i1"]
     assert dropped[0].sql == "CREATE INDEX i0 ON t(r || '')"
     assert problems(session) == ["ok"]
@@ -114,29 +114,29 @@ def test_an_index_that_cannot_be_rebuilt_is_dropped(
 def test_the_version_stamp_exists_while_an_index_needs_it() -> None:
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
-    session.execute(f'CREATE TABLE "{renewal.VERSION_STAMP_PREFIX}3.1.0"(x)')
+    session.execute(f'CREATE TABLE "{reindex.VERSION_STAMP_PREFIX}3.1.0"(x)')
     for statement, stamped in (
         ("CREATE INDEX i ON t(name)", False),
         ("CREATE INDEX j ON t(r || '')", True),
         ("DROP INDEX j", False),
     ):
         session.execute(statement)
-        renewal.write_version_stamp(session)
+        reindex.write_version_stamp(session)
         names = [name for (name,) in session.execute("SELECT name FROM sqlite_schema")]
-        assert (renewal.VERSION_STAMP_PREFIX + SQLITE_VERSION in names) is stamped
-        assert f"{renewal.VERSION_STAMP_PREFIX}3.1.0" not in names
+        assert (reindex.VERSION_STAMP_PREFIX + SQLITE_VERSION in names) is stamped
+        assert f"{reindex.VERSION_STAMP_PREFIX}3.1.0" not in names
 
 
 def test_a_query_needs_the_leader_if_it_uses_an_index_of_another_version() -> None:
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute("CREATE INDEX i ON t(r || '')")
-    schema = renewal.SchemaCache(partial(schema_token, session))
+    schema = reindex.SchemaCache(partial(schema_token, session))
     uses, spares = "SELECT id FROM t WHERE r || '' = ?", "SELECT id FROM t WHERE r = ?"
     schema.refresh(session)
     assert schema.needs_leader(session, uses, ("0.3",))
     assert not schema.needs_leader(session, spares, (0.3,))
     assert not schema.needs_leader(session, "SELECT nonsense FROM t", ())
-    renewal.write_version_stamp(session)
+    reindex.write_version_stamp(session)
     schema.refresh(session)
     assert not schema.needs_leader(session, uses, ("0.3",))

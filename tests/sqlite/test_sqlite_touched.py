@@ -5,9 +5,9 @@ from __future__ import annotations
 import apsw
 import pytest
 
-from dqlite_py.sqlite.guard import Authorizer
-from dqlite_py.sqlite.statements import StatementRunner
-from dqlite_py.sqlite.touched import TableSet, tables_overlap, union_tables
+from dqlite_py.sqlite.user.authorizer import Authorizer
+from dqlite_py.sqlite.user.statements import StatementRunner
+from dqlite_py.sqlite.user.table_access import TableSet, tables_overlap, union_tables
 
 SCHEMA = """
 CREATE TABLE parent(a INTEGER PRIMARY KEY, b);

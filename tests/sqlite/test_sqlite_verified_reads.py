@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.errors import DiskFailed
 from dqlite_py.sqlite.database import Database
 from dqlite_py.system.disk import OsDisk, OsFile
+from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums
 from dqlite_py.vfs.overflow import WalOverflow
-from dqlite_py.vfs.sums import PageChecksums, StreamingChecksums
 from tests.kit.replicated import create, execute, statement
 
 PAGE_BYTES = 4096

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer
+from dqlite_py.status.formatting import PEER_UNREACHABLE_REASON
 from dqlite_py.status.overview import build_overview
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
-from dqlite_py.status.wording import PEER_UNREACHABLE_REASON
 
 NOW_S: Final = 1_798_077_600  # 2026-12-24 02:00 UTC
 NEWEST: Final = NOW_S // SAMPLE_INTERVAL_S

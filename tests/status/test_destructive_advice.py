@@ -11,7 +11,7 @@ from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT
 from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
-from dqlite_py.status.wording import CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON
+from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON
 from tests.kit.posing_servers import Pose, posing
 from tests.status import posed
 

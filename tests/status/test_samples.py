@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from dqlite_py.errors import NotLeader
-from dqlite_py.metrics.durations import Histogram
+from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S, MetricHistory
 from tests.kit.processes import run

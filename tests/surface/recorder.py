@@ -15,10 +15,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from dqlite_py.api import gateway, rqlite_answer
-from dqlite_py.api.calls import CallDispatcher
+from dqlite_py.api import gateway
+from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.listeners import ClientPortServer
 from dqlite_py.api.routes import CallContext, Route
-from dqlite_py.api.serving import ClientPortServer
+from dqlite_py.api.sql_http import response as rqlite_answer
 from dqlite_py.http.grpc.call import GrpcCall
 from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.http.grpc.service import Code, GrpcError, as_message_list

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from dqlite_py.api.status import INTERNAL_STATUS, STATUS_BY_ERROR, Code
+from dqlite_py.api.error_codes import INTERNAL_STATUS, STATUS_BY_ERROR, Code
 from dqlite_py.sql.feed import NotKept
 from dqlite_py.watch import stream
 

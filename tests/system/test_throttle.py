@@ -11,9 +11,9 @@ from itertools import count
 
 import pytest
 
-from dqlite_py.api.serving import connection_limits
+from dqlite_py.api.listeners import connection_limits
 from dqlite_py.http import acceptor
-from dqlite_py.http.owner import TaskOwner
+from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.loop import throttle
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.throttle import TENANT_THROTTLE

@@ -18,8 +18,8 @@ from dqlite_py.errors import DiskFailed
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.server.tls import load_server_tls
 from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.tls import dates
-from dqlite_py.system.tls.dates import DAY_S, ExpiryMonitor, WatchedTlsFile
+from dqlite_py.system.tls import expiry
+from dqlite_py.system.tls.expiry import DAY_S, ExpiryMonitor, WatchedTlsFile
 from dqlite_py.system.tls.self_signed import make_key_pair, now_utc
 from tests.kit.pki import Authority
 
@@ -152,7 +152,7 @@ def test_a_start_tells_of_every_file_that_needs_attention(
 def test_own_certificates_are_renewed_while_the_server_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dates, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(expiry, "CHECK_INTERVAL_S", 0.01)
     datadir = DataDir.open(OsDisk(), str(tmp_path / "data"))
     flags = {"auto-tls": True, "peer-auto-tls": True}
     security = load_server_tls(load({"data-dir": datadir.path, **flags}, {}, {}), datadir, OsDisk())
@@ -187,8 +187,8 @@ def test_own_certificates_are_renewed_while_the_server_runs(
 def test_a_renewal_that_fails_is_told_and_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog
 ) -> None:
-    monkeypatch.setattr(dates, "CHECK_INTERVAL_S", 0.0)
-    monkeypatch.setattr(dates, "RENEWAL_RETRY_S", 0.0)
+    monkeypatch.setattr(expiry, "CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(expiry, "RENEWAL_RETRY_S", 0.0)
     ca = Authority(tmp_path)
     tries: list[int] = []
 
@@ -202,7 +202,7 @@ def test_a_renewal_that_fails_is_told_and_tried_again(
                 raise DiskFailed(path="pki", detail=os.strerror(28))
             loop.call_soon_threadsafe(done.set)
 
-        kept = dates.CertificateRenewer(
+        kept = expiry.CertificateRenewer(
             ExpiryMonitor(server(ca.path)), [renew], bytes, lambda _: None
         )
         running = asyncio.ensure_future(kept.run())
@@ -217,4 +217,4 @@ def test_a_renewal_that_fails_is_told_and_tried_again(
 
 
 def test_a_server_without_certificates_has_nothing_to_keep() -> None:
-    asyncio.run(dates.CertificateRenewer(ExpiryMonitor([]), [], bytes, lambda _: None).run())
+    asyncio.run(expiry.CertificateRenewer(ExpiryMonitor([]), [], bytes, lambda _: None).run())

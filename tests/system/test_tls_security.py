@@ -16,7 +16,7 @@ from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ServerConfig, load
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.server.membership import open_or_join_cluster
+from dqlite_py.server.startup import open_or_join_cluster
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls.contexts import TlsFiles, client_context

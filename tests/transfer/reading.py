@@ -7,7 +7,7 @@ from typing import Any
 
 import apsw
 
-from dqlite_py.backup.archive import SnapshotFileReader
+from dqlite_py.backup.snapshot_file import SnapshotFileReader
 from dqlite_py.cli.main import main
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.backup.archive import SnapshotFileReader
+from dqlite_py.backup.snapshot_file import SnapshotFileReader
 from dqlite_py.cli.main import main
 from dqlite_py.kv import leases, store
 from dqlite_py.pb import rpc_pb2

@@ -10,6 +10,11 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import InvariantBroken, StartRefused
+from dqlite_py.vfs.file_header import (
+    empty_database_image,
+    page_count_from_header,
+    page_size_from_header,
+)
 from dqlite_py.vfs.frames import (
     FULL_IMAGES_LZ4,
     FrameBatch,
@@ -17,11 +22,6 @@ from dqlite_py.vfs.frames import (
     encode,
     encode_deltas,
     has_deltas,
-)
-from dqlite_py.vfs.genesis import (
-    empty_database_image,
-    page_count_from_header,
-    page_size_from_header,
 )
 from dqlite_py.vfs.wal import LOST_PAGE
 from tests.kit.replicated import PAGE_SIZES

@@ -13,8 +13,8 @@ import pytest
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database, open_unconfigured
 from dqlite_py.vfs import frames, wal
+from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.frames import FrameBatch, roll_back_frames
-from dqlite_py.vfs.sums import PageChecksums
 from dqlite_py.vfs.wal import (
     BASE_VFS,
     FIRST_READ_LOCK,

@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
-from dqlite_py.sqlite.integrity import database_problems
+from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, capture_commit, inject_frames, roll_back_frames
 from dqlite_py.vfs.wal import (
     FIRST_READ_LOCK,

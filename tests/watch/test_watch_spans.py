@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.watch.spans import WatcherIndex
+from dqlite_py.watch.watcher_index import WatcherIndex
 from tests.kit.watching import inside
 
 

@@ -15,7 +15,7 @@ from dqlite_py.errors import (
     ServerStopped,
     TooManyRequests,
 )
-from dqlite_py.loop.askers import CURRENT_CLIENT
+from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.watch.hub import WatchLimits
 from tests.kit.watch_world import EVERYTHING, World, watching
 from tests.kit.watching import WatchClient

@@ -37,9 +37,9 @@ from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.http.h2.request_head import RequestHead
 from dqlite_py.http.h2.sender import H2Stream
-from dqlite_py.http.owner import TaskOrPromise, TaskOwner
-from dqlite_py.loop.answers import Promise
-from dqlite_py.loop.askers import CURRENT_CLIENT, ClientState
+from dqlite_py.http.task_owner import TaskOrPromise, TaskOwner
+from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
+from dqlite_py.loop.promise import Promise
 from dqlite_py.records import dataclass
 
 CONTENT_TYPE = b"application/grpc"

@@ -1,0 +1,273 @@
+"""The table that maps errors to gRPC status codes and etcd's exact messages.
+
+Clients compare the message as well as the code. To a client, UNAVAILABLE means that the outcome is
+unknown. A request that certainly had no effect therefore gets UNAVAILABLE only where etcd does the
+same.
+"""
+
+from __future__ import annotations
+
+from dqlite_py import errors
+from dqlite_py.auth import refusals
+from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.sql import feed, idempotency
+from dqlite_py.sqlite.user.statements import StatementError
+
+__all__ = ["INTERNAL_STATUS", "STATUS_BY_ERROR", "Code", "go_code_name", "grpc_status_of"]
+
+STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
+    # the outcome is unknown
+    errors.OutcomeUnknown: (Code.UNAVAILABLE, "etcdserver: request timed out"),
+    errors.LeaderChanged: (Code.UNAVAILABLE, "etcdserver: leader changed"),
+    errors.RequestTimeout: (Code.UNAVAILABLE, "etcdserver: request timed out"),
+    errors.ConnectionLost: (
+        Code.UNAVAILABLE,
+        "etcdserver: request timed out, possibly due to connection lost",
+    ),
+    errors.ServerStopped: (Code.UNAVAILABLE, "etcdserver: server stopped"),
+    errors.PeerFailed: (Code.UNAVAILABLE, "etcdserver: request timed out"),
+    errors.TransferTimeout: (
+        Code.UNKNOWN,  # etcd behaviour
+        "etcdserver: request timed out, leader transfer took too long",
+    ),
+    # the cluster cannot serve requests now
+    errors.NoLeader: (Code.UNAVAILABLE, "etcdserver: no leader"),
+    errors.PeerUnreachable: (Code.UNAVAILABLE, "etcdserver: no leader"),
+    errors.ReadInterrupted: (Code.UNAVAILABLE, "etcdserver: request timed out"),
+    errors.ReadOvertaken: (Code.UNAVAILABLE, "etcdserver: request timed out"),
+    errors.NotLeader: (Code.FAILED_PRECONDITION, "etcdserver: not leader"),
+    errors.TooManyRequests: (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
+    errors.NotRead: (Code.ABORTED, "dqlite: the client did not read the snapshot for a minute"),
+    errors.CopyRefused: (
+        Code.RESOURCE_EXHAUSTED,
+        "dqlite: no room on the disk for a copy of the database",
+    ),
+    errors.NoSpace: (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
+    errors.CorruptCluster: (Code.DATA_LOSS, "etcdserver: corrupt cluster"),
+    # The log names the file. The server stops if no member has an intact copy.
+    errors.CorruptFile: (
+        Code.DATA_LOSS,
+        "dqlite: a file is damaged: docs/recovery.md says what to do, under 'A damaged page'",
+    ),
+    errors.NotCapable: (Code.FAILED_PRECONDITION, "etcdserver: not capable"),
+    errors.NotSupportedForLearner: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: rpc not supported for learner",
+    ),
+    # user databases
+    errors.DatabaseNotFound: (Code.NOT_FOUND, "dqlite: no such database"),
+    errors.DatabaseExists: (Code.ALREADY_EXISTS, "dqlite: the database exists already"),
+    errors.InvalidDatabaseName: (
+        Code.INVALID_ARGUMENT,
+        "dqlite: a database's name has up to 64 letters, digits, '_', '-' or '.', and is not etcd",
+    ),
+    errors.TooManyDatabases: (Code.RESOURCE_EXHAUSTED, "dqlite: too many databases"),
+    errors.TransactionEnded: (Code.ABORTED, "dqlite: the transaction was rolled back"),
+    StatementError: (Code.INVALID_ARGUMENT, "dqlite: SQLite refused a statement"),
+    idempotency.InvalidKey: (
+        Code.INVALID_ARGUMENT,
+        "dqlite: the idempotency key has no version before a colon, or names another request",
+    ),
+    idempotency.KeyForgotten: (
+        Code.FAILED_PRECONDITION,
+        "dqlite: the idempotency key is too old to tell whether its request took effect",
+    ),
+    idempotency.ResponseEvicted: (
+        Code.FAILED_PRECONDITION,
+        "dqlite: the idempotency key is too old to return its response; a request has run under it",
+    ),
+    feed.NothingKept: (
+        Code.FAILED_PRECONDITION,
+        "dqlite: no changes are kept of this database: PRAGMA change_log=ON lets it keep them",
+    ),
+    feed.UnknownPosition: (
+        Code.OUT_OF_RANGE,
+        "dqlite: no such position in this database: read the tables anew, and follow from now on",
+    ),
+    feed.NotKept: (
+        Code.OUT_OF_RANGE,
+        "dqlite: what followed this position is not kept any more: read the tables anew",
+    ),
+    # keys and transactions
+    errors.RequestTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
+    errors.BatchTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
+    errors.EmptyKey: (Code.INVALID_ARGUMENT, "etcdserver: key is not provided"),
+    errors.KeyNotFound: (Code.INVALID_ARGUMENT, "etcdserver: key not found"),
+    errors.ValueProvided: (Code.INVALID_ARGUMENT, "etcdserver: value is provided"),
+    errors.LeaseProvided: (Code.INVALID_ARGUMENT, "etcdserver: lease is provided"),
+    errors.TooManyOps: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: too many operations in txn request",
+    ),
+    errors.DuplicateKey: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: duplicate key given in txn request",
+    ),
+    errors.InvalidSortOption: (Code.INVALID_ARGUMENT, "etcdserver: invalid sort option"),
+    errors.InvalidClientApiVersion: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: invalid client api version",
+    ),
+    errors.Compacted: (
+        Code.OUT_OF_RANGE,
+        "etcdserver: mvcc: required revision has been compacted",
+    ),
+    errors.FutureRevision: (
+        Code.OUT_OF_RANGE,
+        "etcdserver: mvcc: required revision is a future revision",
+    ),
+    errors.StreamedOrder: (
+        Code.UNIMPLEMENTED,
+        "RangeStream does not support custom sort orders",
+    ),
+    errors.StreamedFilter: (
+        Code.UNIMPLEMENTED,
+        "RangeStream does not support revision filters",
+    ),
+    errors.WatchCanceled: (Code.CANCELLED, "etcdserver: watch canceled"),
+    # locks and elections
+    errors.SessionExpired: (Code.UNKNOWN, "mutex: session is expired"),
+    errors.ElectionNoLeader: (Code.UNKNOWN, "election: no leader"),
+    errors.ElectionNotLeader: (Code.UNKNOWN, "election: not leader"),
+    errors.LeaderKeyMissing: (Code.UNKNOWN, '"leader" field must be provided'),
+    # leases
+    errors.LeaseNotFound: (Code.NOT_FOUND, "etcdserver: requested lease not found"),
+    errors.LeaseExists: (Code.FAILED_PRECONDITION, "etcdserver: lease already exists"),
+    errors.LeaseTtlTooLarge: (Code.OUT_OF_RANGE, "etcdserver: too large lease TTL"),
+    # members
+    errors.MemberNotFound: (Code.NOT_FOUND, "etcdserver: member not found"),
+    errors.MemberExists: (Code.FAILED_PRECONDITION, "etcdserver: member ID already exist"),
+    errors.PeerUrlExists: (Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists"),
+    errors.MemberBadUrls: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: given member URLs are invalid",
+    ),
+    errors.MemberNotEnoughStarted: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: re-configuration failed due to not enough started members",
+    ),
+    errors.MemberNotLearner: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: can only promote a learner member",
+    ),
+    errors.LearnerNotReady: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: can only promote a learner member which is in sync with leader",
+    ),
+    errors.TooManyLearners: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: too many learner members in cluster",
+    ),
+    errors.UnhealthyCluster: (Code.UNAVAILABLE, "etcdserver: unhealthy cluster"),
+    errors.ConfChangeInProgress: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: another re-configuration is in progress",
+    ),
+    errors.BadLeaderTransferee: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: bad leader transferee",
+    ),
+    errors.ClusterIdMismatch: (Code.FAILED_PRECONDITION, "etcdserver: cluster ID mismatch"),
+    # downgrades
+    errors.UnknownAction: (Code.UNKNOWN, "etcdserver: unknown method"),  # etcd behaviour
+    errors.WrongDowngradeVersion: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: wrong downgrade target version format",
+    ),
+    errors.InvalidDowngradeTarget: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: invalid downgrade target version",
+    ),
+    errors.DowngradeInProgress: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: cluster has a downgrade job in progress",
+    ),
+    # users and roles
+    refusals.AuthRefusal: (Code.PERMISSION_DENIED, "etcdserver: permission denied"),
+    refusals.RootUserNotExist: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: root user does not exist",
+    ),
+    refusals.RootRoleNotExist: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: root user does not have root role",
+    ),
+    refusals.UserAlreadyExists: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: user name already exists",
+    ),
+    refusals.UserEmpty: (Code.INVALID_ARGUMENT, "etcdserver: user name is empty"),
+    refusals.UserNotFound: (Code.FAILED_PRECONDITION, "etcdserver: user name not found"),
+    refusals.RoleAlreadyExists: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: role name already exists",
+    ),
+    refusals.RoleNotFound: (Code.FAILED_PRECONDITION, "etcdserver: role name not found"),
+    refusals.RoleEmpty: (Code.INVALID_ARGUMENT, "etcdserver: role name is empty"),
+    refusals.WrongPassword: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: authentication failed, invalid user ID or password",
+    ),
+    refusals.NoPasswordUser: (
+        Code.UNKNOWN,  # etcd behaviour
+        "auth: authentication failed, password was given for no password user",
+    ),
+    refusals.PasswordTooLong: (
+        Code.UNKNOWN,  # etcd behaviour
+        "bcrypt: password length exceeds 72 bytes",
+    ),
+    refusals.PermissionNotGiven: (Code.INVALID_ARGUMENT, "etcdserver: permission not given"),
+    refusals.PermissionDenied: (Code.PERMISSION_DENIED, "etcdserver: permission denied"),
+    refusals.RoleNotGranted: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: role is not granted to the user",
+    ),
+    refusals.PermissionNotGranted: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: permission is not granted to the role",
+    ),
+    refusals.AuthNotEnabled: (
+        Code.FAILED_PRECONDITION,
+        "etcdserver: authentication is not enabled",
+    ),
+    refusals.InvalidAuthToken: (Code.UNAUTHENTICATED, "etcdserver: invalid auth token"),
+    refusals.InvalidAuthManagement: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: invalid auth management",
+    ),
+    refusals.AuthOldRevision: (
+        Code.INVALID_ARGUMENT,
+        "etcdserver: revision of auth store is old",
+    ),
+    refusals.VerifyOnlyKey: (
+        Code.UNKNOWN,  # etcd behaviour
+        "auth: token signing attempted with verify-only key",
+    ),
+    # health checks and joining
+    errors.UnknownService: (Code.NOT_FOUND, "unknown service"),
+    errors.AuthenticationFailed: (Code.UNAUTHENTICATED, "dqlite: authentication failed"),
+}
+
+INTERNAL_STATUS = (Code.INTERNAL, "internal error")
+
+
+def grpc_status_of(error: BaseException) -> tuple[Code, str]:
+    """Return the gRPC code and message for an error that a handler raised.
+
+    The error's nearest base class in the table decides. An error with no entry is INTERNAL, and the
+    client gets no details. A ``Refused`` carries its own code and message.
+    """
+    if isinstance(error, GrpcError):
+        return error.code, error.text
+    for cls in type(error).__mro__:
+        status = STATUS_BY_ERROR.get(cls)
+        if status is not None:
+            return status
+    return INTERNAL_STATUS
+
+
+def go_code_name(code: Code) -> str:
+    """Return a status code's name as grpc-go and etcd's dashboards spell it, like NotFound."""
+    if code is Code.CANCELLED:
+        return "Canceled"
+    return code.name if code is Code.OK else code.name.title().replace("_", "")

@@ -1,0 +1,136 @@
+"""GET /db/changes: a database's change feed as JSON lines or as server-sent events."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import parse_qs
+
+import msgpack
+
+from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.http_auth import HttpAuthenticator
+from dqlite_py.api.routes import CallContext, Route
+from dqlite_py.api.sql_http.json_codec import JsonWriter
+from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
+from dqlite_py.api.sql_http.response import strip_error_prefix
+from dqlite_py.api.web import MAX_PAGE_BODY_BYTES
+from dqlite_py.auth.refusals import AuthOldRevision, InvalidAuthToken, UserEmpty
+from dqlite_py.errors import DqliteError, NotRead
+from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.http.web import BodyReadError, WebRequest, WebResponse
+from dqlite_py.pb import sql_pb2 as pb
+
+CHANGES_URL_PATH: Final = "/db/changes"
+CHANGES_METHOD: Final = "/dqlite.v1.SQL/Changes"
+QUERY_PARAMETERS: Final = ("database", "table", "since")
+NDJSON_CONTENT_TYPE: Final = "application/x-ndjson"
+EVENT_STREAM_CONTENT_TYPE: Final = "text/event-stream"
+RETRYABLE_CODES: Final = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
+STALE_LOGIN_ERRORS: Final = (AuthOldRevision, InvalidAuthToken, UserEmpty)
+
+
+class ChangeFeedHandler:
+    """Streams the responses of the Changes call, one per line, until the client disconnects."""
+
+    def __init__(
+        self,
+        routes: Mapping[str, Route],
+        dispatcher: CallDispatcher,
+        authenticator: HttpAuthenticator,
+    ) -> None:
+        self._route = routes[CHANGES_METHOD]
+        self._dispatcher = dispatcher
+        self._authenticator = authenticator
+
+    async def __call__(self, request: WebRequest, response: WebResponse) -> None:
+        """Serve one request. Raises Refused if the feed cannot be started."""
+        await request.read(MAX_PAGE_BODY_BYTES)
+        if request.method != "GET":
+            raise GrpcError(Code.UNIMPLEMENTED, f"{CHANGES_URL_PATH} takes GET")
+        params = parse_qs(request.query, keep_blank_values=True)
+        if unknown := params.keys() - QUERY_PARAMETERS:
+            reason = f"{min(unknown)} is not known here: there are {', '.join(QUERY_PARAMETERS)}"
+            raise GrpcError(Code.INVALID_ARGUMENT, reason)
+        since = request.headers.get("last-event-id", "")  # sent by a browser that reconnects
+        changes_request = pb.ChangesRequest(
+            database=params.get("database", [DEFAULT_DATABASE])[-1],
+            tables=[name for name in params.get("table", []) if name],
+            since=since or params.get("since", [""])[-1],
+        )
+        feed_writer = _FeedWriter(
+            response, is_event_stream=EVENT_STREAM_CONTENT_TYPE in request.headers.get("accept", "")
+        )
+        try:
+            await self._follow(request, changes_request, feed_writer)
+        except GrpcError as refused:
+            is_retryable = refused.code in RETRYABLE_CODES
+            # An EventSource never reconnects after a status other than 200.
+            if not feed_writer.has_started and not (feed_writer.is_event_stream and is_retryable):
+                raise
+            # A stalled client would not read a final line.
+            if isinstance(refused.__cause__, NotRead):
+                raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text) from refused
+            await feed_writer.end(strip_error_prefix(refused.text), is_retryable=is_retryable)
+
+    async def _follow(
+        self, request: WebRequest, changes_request: pb.ChangesRequest, feed_writer: _FeedWriter
+    ) -> None:
+        """Run the Changes call. Raises Refused.
+
+        A password is exchanged for a token before the call lets this member catch up. If the member
+        then learns that authentication is on or that users have changed, this method logs in again
+        and retries once.
+        """
+        try:
+            await self._dispatcher.run(
+                self._route, await self._log_in(request), changes_request, feed_writer.send
+            )
+        except GrpcError as refused:
+            if feed_writer.has_started or not isinstance(refused.__cause__, STALE_LOGIN_ERRORS):
+                raise
+            self._authenticator.invalidate_login(request)
+            await self._dispatcher.run(
+                self._route, await self._log_in(request), changes_request, feed_writer.send
+            )
+
+    async def _log_in(self, request: WebRequest) -> CallContext:
+        try:
+            return await self._authenticator.make_call(request)
+        except DqliteError as error:
+            raise self._dispatcher.to_grpc_error(CHANGES_METHOD, error) from error
+
+
+class _FeedWriter:
+    """Writes feed responses as JSON lines, or as server-sent events with the position as ``id``."""
+
+    def __init__(self, response: WebResponse, *, is_event_stream: bool) -> None:
+        self.has_started = False
+        self._response = response
+        self.is_event_stream = is_event_stream
+        self._json = JsonWriter(pretty=False, blob_array=False)
+
+    async def send(self, changes: pb.ChangesResponse) -> None:
+        """Write one response of the Changes call."""
+        line: dict[str, Any] = {"position": changes.position}
+        if changes.packed_changes:
+            line["changes"] = msgpack.unpackb(changes.packed_changes)
+        if changes.more:
+            line["more"] = True
+        await self._write(line, f"id: {changes.position}\n")
+
+    async def end(self, error: str, *, is_retryable: bool) -> None:
+        """Write the last line: why the feed ends, and whether the client can resume it."""
+        line = {"error": error, "retryable": True} if is_retryable else {"error": error}
+        await self._write(line, "event: end\n")
+
+    async def _write(self, line: dict[str, Any], head: str) -> None:
+        if not self.has_started:
+            self.has_started = True
+            kind = EVENT_STREAM_CONTENT_TYPE if self.is_event_stream else NDJSON_CONTENT_TYPE
+            headers = [("content-type", f"{kind}; charset=utf-8"), ("cache-control", "no-cache")]
+            await self._response.start(200, headers)
+        text = self._json.encode_value(line, 0)
+        text = f"{head}data: {text}\n\n" if self.is_event_stream else f"{text}\n"
+        await self._response.write(text.encode())

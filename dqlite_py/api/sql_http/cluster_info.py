@@ -1,0 +1,76 @@
+"""Cluster information in rqlite's format, by which its clients discover the servers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from dqlite_py.api.error_codes import Code
+from dqlite_py.api.sql_http.statements import RouteCaller
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.pb import admin_pb2
+from dqlite_py.pb import rpc_pb2 as rpc
+
+NodeInfo = Mapping[str, Any]
+
+
+async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
+    """Return the members as rqlite nodes. ``reachable`` reflects this member's peer connections."""
+    listed = await run("/etcdserverpb.Cluster/MemberList", rpc.MemberListRequest())
+    status = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
+    described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
+    reached = {member.id for member in described.others if member.connected} | {
+        status.header.member_id
+    }
+    return [
+        {
+            "id": f"{member.ID:x}",
+            "name": member.name,
+            "api_addr": next(iter(member.clientURLs), ""),
+            "addr": next(iter(member.peerURLs), "").partition("://")[2],
+            "voter": not member.isLearner,
+            "reachable": member.ID in reached,
+            "leader": status.leader == member.ID,
+        }
+        for member in listed.members
+    ]
+
+
+async def find_leader(run: RouteCaller) -> NodeInfo:
+    """Return the leader's entry of ``list_nodes``; raise Refused if no leader is known."""
+    for node in await list_nodes(run):
+        if node["leader"]:
+            return node
+    raise GrpcError(Code.UNAVAILABLE, "there is no leader at the moment")
+
+
+async def node_status(run: RouteCaller) -> NodeInfo:
+    """Return this member's status, with those fields of rqlite's /status that clients read."""
+    members = await list_nodes(run)
+    response = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
+    described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
+    own_id = f"{response.header.member_id:x}"
+    leader_node = next((node for node in members if node["leader"]), {"id": "", "addr": ""})
+    return {
+        "build": {"version": described.version},
+        "store": {
+            "node_id": own_id,
+            "leader": {"node_id": leader_node["id"], "addr": leader_node["addr"]},
+            "ready": bool(leader_node["id"]),
+            "nodes": [
+                {
+                    "id": node["id"],
+                    "addr": node["addr"],
+                    "suffrage": "Voter" if node["voter"] else "Nonvoter",
+                }
+                for node in members
+            ],
+            "raft": {
+                "state": "Leader" if leader_node["id"] == own_id else "Follower",
+                "term": response.raftTerm,
+                "commit_index": response.raftIndex,
+                "applied_index": response.raftAppliedIndex,
+            },
+            "sqlite3": {"version": described.sqlite},
+        },
+    }

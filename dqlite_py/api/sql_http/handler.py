@@ -1,0 +1,447 @@
+"""The request handler of SQL over HTTP: /db/execute, /db/query and rqlite's other endpoints.
+
+Every endpoint is implemented with calls of the route table, so permissions, limits and metrics are
+those of the same calls over gRPC. A SQLite error for a statement is part of a response with status
+200. Any other status means that nothing was changed, and some clients then retry on the next
+server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import io
+import zlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from dqlite_py.api.audit import LOAD_EVENT, AuditTrail
+from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.error_codes import Code, grpc_status_of
+from dqlite_py.api.gateway import OFFLOAD_THRESHOLD_BYTES
+from dqlite_py.api.http_auth import HttpAuthenticator
+from dqlite_py.api.routes import CallContext, MethodKind, Route
+from dqlite_py.api.sql_http import change_feed, cluster_info, script_parser, scripts
+from dqlite_py.api.sql_http import options as rqlite_options
+from dqlite_py.api.sql_http.backup import send_backup
+from dqlite_py.api.sql_http.json_codec import get_json_writer, parse_statements
+from dqlite_py.api.sql_http.load import (
+    GZIP_MAGIC,
+    MAX_CONCURRENT_DUMP_LOADS,
+    NOT_A_FILE_MESSAGE,
+    DatabaseLoader,
+)
+from dqlite_py.api.sql_http.options import UrlOptions
+from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, UNIMPLEMENTED_PATH_HINTS
+from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
+from dqlite_py.api.sql_http.scripts import HttpScriptRunner, SingleStatementRunner
+from dqlite_py.api.sql_http.statements import (
+    SQL_PATH_PREFIX,
+    HttpStatementRunner,
+    RouteCaller,
+    write_one,
+)
+from dqlite_py.api.sql_http.temp_files import TempFileSpace
+from dqlite_py.auth.grants import cancel_on_revocation
+from dqlite_py.auth.refusals import AuthOldRevision
+from dqlite_py.errors import DqliteError
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.http.web import BodyTooLarge, WebRequest, WebResponse
+from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.pb import rpc_pb2 as rpc
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql.access import require_read_permission
+from dqlite_py.system.audit import AuditOutcome
+
+FOREIGN_KEYS_OFF_OPTION: Final = (
+    "foreign_keys=off"  # the default for a dump; its URL can override it
+)
+STEP_DOWN_MESSAGE: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
+
+
+class _Endpoint(NamedTuple):
+    options: frozenset[str]  # the URL options that the endpoint accepts
+    handle: Callable[[_RequestContext], Awaitable[None]]
+
+
+class _Body(NamedTuple):
+    """The parsed body of a request."""
+
+    strings: Sequence[pb.Statement]
+    is_script: bool  # see ``script_parser.is_script``
+
+
+class SqlHttpHandler:
+    """Serves the endpoints under /db/, and rqlite's endpoints that describe the cluster."""
+
+    def __init__(
+        self,
+        routes: Mapping[str, Route],
+        dispatcher: CallDispatcher,
+        authenticator: HttpAuthenticator,
+        *,
+        max_message_bytes: int,
+        scratch_directory: str,
+    ) -> None:
+        self._routes = routes
+        self._dispatcher = dispatcher
+        self._authenticator = authenticator
+        self._max_message_bytes = max_message_bytes
+        self._executor = BoundedExecutor(1, for_tenants=True)
+        self._changes = change_feed.ChangeFeedHandler(routes, dispatcher, authenticator)
+        self._scratch = TempFileSpace(scratch_directory)
+        self._dump_loads = asyncio.Semaphore(MAX_CONCURRENT_DUMP_LOADS)
+        self._endpoints = {
+            "/db/execute": _Endpoint(rqlite_options.STATEMENT_OPTIONS, self._execute),
+            "/db/query": _Endpoint(rqlite_options.QUERY_OPTIONS, self._query),
+            "/db/request": _Endpoint(rqlite_options.STATEMENT_OPTIONS, self._mixed),
+            "/db/load": _Endpoint(rqlite_options.STATEMENT_OPTIONS, self._load),
+            "/boot": _Endpoint(rqlite_options.BOOT_OPTIONS, self._load),
+            "/db/backup": _Endpoint(rqlite_options.BACKUP_OPTIONS, self._backup),
+            "/status": _Endpoint(rqlite_options.STATUS_OPTIONS, _status),
+            "/nodes": _Endpoint(rqlite_options.NODES_OPTIONS, _nodes),
+            "/leader": _Endpoint(rqlite_options.NODES_OPTIONS, _leader),
+        }
+        assert self._endpoints.keys() == ALLOWED_METHODS.keys()
+
+    async def __call__(self, request: WebRequest, response: WebResponse) -> None:
+        """Serve one HTTP request; see ``WebHandler``. Raises BodyUnusable."""
+        buffered = BufferedResponse(response)
+        try:
+            self._authenticator.reject_cross_origin(request)
+            if request.path == change_feed.CHANGES_URL_PATH:
+                await self._changes(request, response)
+            else:
+                await self._dispatch(request, buffered)
+        except BodyTooLarge as error:
+            await buffered.send_error(413, f"{error}: send less at once")
+        except GrpcError as refused:
+            await buffered.send_refusal(refused)
+        except DqliteError as error:
+            refusal = GrpcError(*grpc_status_of(error))
+            refusal.__cause__ = error
+            await buffered.send_refusal(refusal)
+
+    async def _dispatch(self, request: WebRequest, response: BufferedResponse) -> None:
+        endpoint, methods = self._find_endpoint(request.path), ALLOWED_METHODS[request.path]
+        if request.method not in methods.split(", "):
+            is_step_down = (request.method, request.path) == ("POST", "/leader")
+            text = STEP_DOWN_MESSAGE if is_step_down else f"{request.path} takes {methods}"
+            await response.send_error(405, text, [("allow", methods)])
+            return
+        options = UrlOptions.parse(request.query, endpoint.options)
+        now_s, timeout_s = asyncio.get_running_loop().time, options.timeout_s
+        started_s = now_s()
+        call = await self._authenticator.make_call(request, timeout_s)
+
+        async def run(path: str, *arguments: Any) -> Any:
+            nonlocal call
+            if timeout_s is not None:  # one deadline covers all calls of the request
+                call = replace(call, time_to_deadline_s=started_s + timeout_s - now_s())
+            try:
+                return await self._dispatcher.run(self._routes[path], call, *arguments)
+            except (
+                GrpcError
+            ) as refused:  # log in again if users have changed since the cached login
+                is_stale = isinstance(refused.__cause__, AuthOldRevision)
+                if not is_stale or not self._authenticator.invalidate_login(request):
+                    raise
+                if (
+                    self._routes[path].kind is MethodKind.BIDI
+                ):  # a request stream cannot be replayed
+                    raise
+            call = await self._authenticator.make_call(request, call.time_to_deadline_s)
+            return await self._dispatcher.run(self._routes[path], call, *arguments)
+
+        await endpoint.handle(
+            _RequestContext(request, options, run, response, self._executor, call)
+        )
+
+    def _find_endpoint(self, path: str) -> _Endpoint:
+        if path in self._endpoints:
+            return self._endpoints[path]
+        if path in UNIMPLEMENTED_PATH_HINTS:
+            raise GrpcError(
+                Code.UNIMPLEMENTED, f"{path} is not implemented: {UNIMPLEMENTED_PATH_HINTS[path]}"
+            )
+        known = ", ".join((*self._endpoints, change_feed.CHANGES_URL_PATH))
+        raise GrpcError(Code.NOT_FOUND, f"there is no such path, but {known}")
+
+    # --- statements -----------------------------------------------------------------------------
+    async def _execute(self, context: _RequestContext) -> None:
+        strings, is_script = await self._read_body(context)
+        if context.options.allows_fast_path and len(strings) == 1 and not is_script:
+            run = await write_one(context.run, context.options, context.response, strings)
+            if run is None:
+                return
+            context = context._replace(run=run)
+        elif await _redirect_to_leader(context):
+            return
+        if is_script:
+            await _respond_to_script(context, HttpStatementRunner.write_each, strings)
+        else:
+            together = context.options.is_enabled("transaction") and strings
+            await _respond_to_statements(
+                context,
+                HttpStatementRunner.write_atomically
+                if together
+                else HttpStatementRunner.write_each,
+                strings,
+            )
+
+    async def _mixed(self, context: _RequestContext) -> None:
+        strings, is_script = await self._read_body(context)
+        if await _redirect_to_leader(context):
+            return
+        await _confirm_leader(context)
+        is_atomic = context.options.is_enabled("transaction")
+        together = is_atomic and len(strings) > 1
+        # Only the script path detects an older leader, which would ignore qualify_columns.
+        if not (is_script or (together and context.options.is_enabled("qualify_columns"))):
+            run = (
+                HttpStatementRunner.run_mixed_atomically
+                if together
+                else HttpStatementRunner.run_mixed
+            )
+            await _respond_to_statements(context, run, strings)
+        elif await self._executor.run(
+            scripts.is_read_only_script, script_parser.split_into_steps(strings), is_atomic
+        ):
+            await _respond_to_read_script(context, strings)
+        else:
+            await _respond_to_script(context, HttpStatementRunner.run_mixed, strings)
+
+    async def _query(self, context: _RequestContext) -> None:
+        if context.request.method == "POST":
+            if "q" in context.options.params:
+                raise GrpcError(Code.INVALID_ARGUMENT, "q is for GET: send the query in the body")
+            strings, is_script = await self._read_body(context)
+        elif context.options.is_enabled("create"):
+            # So that following a link cannot.
+            raise GrpcError(Code.INVALID_ARGUMENT, "a database is made by POST")
+        elif query := context.options.params.get("q"):
+            strings = [pb.Statement(sql=query)]
+            is_script = script_parser.is_script(strings)
+        else:
+            raise GrpcError(Code.INVALID_ARGUMENT, "say what to read, as in /db/query?q=SELECT+1")
+        await _confirm_leader(context)
+        if is_script:
+            await _respond_to_read_script(context, strings)
+            return
+        together = context.options.is_enabled("transaction") and len(strings) > 1
+        await _respond_to_statements(
+            context,
+            HttpStatementRunner.read_atomically if together else HttpStatementRunner.read_each,
+            strings,
+        )
+
+    async def _read_body(self, context: _RequestContext) -> _Body:
+        body = context.request.inline_body
+        if body is None or len(body) > self._max_message_bytes:
+            body = await context.request.read(self._max_message_bytes)
+        if body.startswith(GZIP_MAGIC):
+            body = await self._executor.run(_decompress, body, self._max_message_bytes)
+        if len(body) < OFFLOAD_THRESHOLD_BYTES:
+            return _parse_body(body, context.options)
+        return await self._executor.run(_parse_body, body, context.options)
+
+    # --- whole databases ------------------------------------------------------------------------
+    async def _load(self, context: _RequestContext) -> None:
+        """Serve /db/load, which takes a SQLite file or a dump, and /boot, which takes a file."""
+        if await _redirect_to_leader(context):
+            return
+        options = UrlOptions.parse(f"{context.request.query}&{FOREIGN_KEYS_OFF_OPTION}")
+        results = ResultsWriter(context.response, options)
+        try:
+            await self._audited_load(context, options, results)
+        except GrpcError as refused:
+            await results.end_with_refusal(refused, 1)
+        else:
+            await results.end()
+
+    async def _audited_load(
+        self, context: _RequestContext, options: UrlOptions, results: ResultsWriter
+    ) -> None:
+        users, caller = (
+            self._authenticator.auth_service,
+            await self._authenticator.resolve_caller(context.call),
+        )
+        trail = AuditTrail(
+            users.audit, users.cache, context.request.path, context.call.client_address
+        )
+        trail.user = "" if caller is None else caller.name
+        record = partial(trail.record_end, LOAD_EVENT, {"database": options.database})
+        try:
+            await self._run_load(context, options, results)
+        except BaseException as error:
+            record(None, error)
+            raise
+        record(AuditOutcome.FAILED if results.has_error else AuditOutcome.OK, None)
+
+    async def _run_load(
+        self, context: _RequestContext, options: UrlOptions, results: ResultsWriter
+    ) -> None:
+        async with self._scratch.for_request() as scratch:
+            load = DatabaseLoader(context.run, options, results, scratch)
+            upload = await load.receive_body(context.request)
+            if await load.is_sqlite_file(upload):
+                await load.restore_file(upload)
+            elif context.request.path == "/boot":
+                raise GrpcError(Code.INVALID_ARGUMENT, NOT_A_FILE_MESSAGE)
+            else:
+                async with self._dump_loads:
+                    await load.run_dump(upload, self._max_message_bytes)
+
+    async def _backup(self, context: _RequestContext) -> None:
+        """Serve /db/backup, watching for revoked permissions until the whole dump is sent."""
+        auth_cache, caller = (
+            self._authenticator.auth_service.cache,
+            await self._authenticator.resolve_caller(context.call),
+        )
+        require = partial(require_read_permission, database=context.options.database)
+        async with (
+            self._scratch.for_request() as scratch,
+            cancel_on_revocation(auth_cache, caller, require),
+        ):
+            await send_backup(context.run, context.options, context.response, scratch)
+
+
+def _parse_body(body: bytes, options: UrlOptions) -> _Body:
+    # An empty array is how rqlite's clients wait for their queued writes.
+    strings = parse_statements(
+        body, may_be_empty=options.is_enabled("queue") and options.is_enabled("wait")
+    )
+    return _Body(strings, script_parser.is_script(strings))
+
+
+def _decompress(body: bytes, max_bytes: int) -> bytes:
+    try:
+        with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
+            data = file.read(max_bytes + 1)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise GrpcError(Code.INVALID_ARGUMENT, f"cannot decompress the body: {error}") from error
+    if len(data) > max_bytes:
+        raise BodyTooLarge(max_bytes)
+    return data
+
+
+class _RequestContext(NamedTuple):
+    """One HTTP request with its options, its response, and a way to call routes as its user."""
+
+    request: WebRequest
+    options: UrlOptions
+    run: RouteCaller
+    response: BufferedResponse
+    executor: BoundedExecutor
+    call: CallContext
+
+    def statements(self, results: ResultsWriter) -> HttpStatementRunner:
+        """Return a runner for this request's single statements, which writes to ``results``."""
+        return HttpStatementRunner(self.run, self.options, results, self.executor)
+
+    async def send_json(self, value: Any) -> None:
+        """Send one JSON value as the whole response."""
+        text = get_json_writer(pretty=self.options.is_enabled("pretty")).encode_value(value, 0)
+        await self.response.write(f"{text}\n".encode())
+        await self.response.end()
+
+
+async def _respond(
+    context: _RequestContext, count: int, run: Callable[[ResultsWriter], Awaitable[None]]
+) -> None:
+    """Call ``run`` to write the results of ``count`` SQL strings, then end the response."""
+    results = ResultsWriter(context.response, context.options)
+    try:
+        await run(results)
+    except GrpcError as refused:
+        await results.end_with_refusal(refused, count)
+    else:
+        await results.end()
+
+
+async def _respond_to_statements(
+    context: _RequestContext, run: SingleStatementRunner, strings: Sequence[pb.Statement]
+) -> None:
+    """Respond to a request in which each SQL string is a single statement."""
+    await _respond(context, len(strings), lambda results: run(context.statements(results), strings))
+
+
+async def _respond_to_script(
+    context: _RequestContext, run_singles: SingleStatementRunner, strings: Sequence[pb.Statement]
+) -> None:
+    """Respond to a script that may write."""
+    steps, is_atomic = (
+        script_parser.split_into_steps(strings),
+        context.options.is_enabled("transaction"),
+    )
+    if is_atomic:
+        steps = scripts.adapt_to_url_transaction(steps)
+
+    def run(results: ResultsWriter) -> Awaitable[None]:
+        script = HttpScriptRunner(context.run, context.options, results, context.executor, steps)
+        return script.run_atomically() if is_atomic else script.run(run_singles)
+
+    await _respond(context, len(strings), run)
+
+
+async def _respond_to_read_script(
+    context: _RequestContext, strings: Sequence[pb.Statement]
+) -> None:
+    """Respond to a script that may only read."""
+    steps: list[script_parser.ScriptStep] = await context.executor.run(
+        list, script_parser.split_into_steps(strings)
+    )
+    await _respond(
+        context,
+        len(strings),
+        lambda results: scripts.run_read_only_script(context.statements(results), results, steps),
+    )
+
+
+async def _confirm_leader(context: _RequestContext) -> None:
+    """Enforce linearizable_timeout: raise Refused unless a quorum confirms the leader in time."""
+    options = context.options
+    if not options.linearizable_timeout_ms or options.consistency != pb.LINEARIZABLE:
+        return
+    try:
+        async with asyncio.timeout(options.linearizable_timeout_ms / 1000):
+            await context.run(SQL_PATH_PREFIX + "ListDatabases", pb.ListDatabasesRequest())
+    except TimeoutError:
+        text = "no quorum confirmed the leader within linearizable_timeout: retry"
+        raise GrpcError(Code.DEADLINE_EXCEEDED, text) from None
+
+
+async def _redirect_to_leader(context: _RequestContext) -> bool:
+    """Redirect to the leader if this is a follower and the URL has `redirect`; True if so."""
+    if not context.options.is_enabled("redirect"):
+        return False
+    status = await context.run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
+    if status.leader == status.header.member_id:
+        return False
+    leader = await cluster_info.find_leader(context.run)
+    location = f"{leader['api_addr']}{context.request.path}?{context.request.query}"
+    await context.response.send_error(301, f"the leader is at {location}", [("location", location)])
+    return True
+
+
+async def _status(context: _RequestContext) -> None:
+    status: Any = await cluster_info.node_status(context.run)
+    key = context.options.params.get("key", "")
+    for name in key.split(".") if key else ():
+        if not isinstance(status, Mapping) or name not in status:
+            raise GrpcError(Code.NOT_FOUND, f"/status has no key {key!r}")
+        status = status[name]
+    await context.send_json(status)
+
+
+async def _nodes(context: _RequestContext) -> None:
+    members = await cluster_info.list_nodes(context.run)
+    nodes = [one for one in members if one["voter"] or context.options.is_enabled("nonvoters")]
+    is_list = context.options.params.get("ver") == "2"  # version 1 returns an object keyed by id
+    await context.send_json({"nodes": nodes} if is_list else {one["id"]: one for one in nodes})
+
+
+async def _leader(context: _RequestContext) -> None:
+    await context.send_json(await cluster_info.find_leader(context.run))

@@ -1,0 +1,409 @@
+"""rqlite's JSON encoding of statements and results.
+
+The encoding follows rqlite's documentation and clients. A column's type is its declared type in
+lower case; an expression takes the type of its first value. Values become booleans or dates only in
+columns declared as such. Integers keep all 64 bits.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+import re
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import lru_cache, partial
+from itertools import chain
+from typing import Any, Final
+
+import orjson
+
+from dqlite_py import sqltext
+from dqlite_py.api.sql_http import script_parser
+from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.transaction_control import parse_transaction_control
+
+INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
+NO_STATEMENTS_MESSAGE: Final = (
+    'send a JSON array of statements: ["SELECT 1"], or [["SELECT ?", 1]] with values'
+)
+INVALID_BLOB_MESSAGE: Final = (
+    "a list among the values is a blob, numbers from 0 to 255; "
+    'other values stand beside the statement: ["SELECT ?, ?", 1, "a"]'
+)
+_HEX_BLOB: Final = re.compile(r"\s*+[xX]'([0-9a-fA-F]*+)'\s*+")
+_TYPES: Final = {int: "integer", float: "real", str: "text", bytes: "blob"}
+_DATES: Final = frozenset({"date", "datetime", "timestamp"})
+# A larger integer in a date column is taken to be in milliseconds.
+_MAX_UNIX_SECONDS: Final = 10**12
+_TIME: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?)? ?(Z|[+-]\d\d:\d\d)?"
+)
+_MAX_CACHED_HEAD_CHARS: Final = 1000  # total length of the column names and types
+BLOB_ARRAY_CHUNK_BYTES: Final = 16 << 10
+# Pretty output puts each byte on its own line, which is slow and blocks other requests.
+MAX_PRETTY_BLOB_BYTES: Final = 64
+# Precedes the hex digits of a long blob; random, so no text contains it.
+_LONG_BLOB_MARKER: Final = secrets.token_hex()
+_LONG_BLOB_PREFIX: Final = f'"{_LONG_BLOB_MARKER}'.encode()
+_NUMBERS: Final = [b"%d" % number for number in range(256)]
+_INFINITE: Final = {"Infinity": "9e999", "-Infinity": "-9e999"}
+# The quantifiers are possessive; otherwise backtracking would cost 100 bytes per character of a
+# string.
+_TEXT_OR_INFINITE: Final = re.compile(r'"(?>[^"\\]++|\\.)*+"|-?Infinity')
+
+
+# --- parsing requests -----------------------------------------------------------------------------
+def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Statement]:
+    """Parse a request body into statements; raise Refused if it is malformed.
+
+    A body that is not JSON is treated as SQL text. The statements are stored in one parent message,
+    because a separate protobuf message takes nearly a kilobyte.
+    """
+    first_byte = body.lstrip()[:1]
+    if not first_byte:
+        raise _invalid_argument(NO_STATEMENTS_MESSAGE)
+    if first_byte not in (b"[", b"{", b'"'):
+        return parse_sql_body(body)
+    try:
+        items = _decode_json(body)
+    except RecursionError:
+        raise _invalid_argument("the JSON is nested too deeply") from None
+    except ValueError as error:
+        raise _invalid_argument(f"the body is no JSON: {error}") from None
+    if not isinstance(items, list) or not (items or may_be_empty):
+        raise _invalid_argument(NO_STATEMENTS_MESSAGE)
+    parsed = pb.ExecuteRequest().statements
+    try:
+        for item in items:
+            _fill_statement(parsed.add(), item)
+    except UnicodeEncodeError:
+        raise _invalid_argument(
+            "a text has half a surrogate pair, which UTF-8 can not hold"
+        ) from None
+    return parsed
+
+
+def parse_sql_body(body: bytes) -> Sequence[pb.Statement]:
+    """Split a body of SQL text into statements, each of which gets its own result.
+
+    A script with transaction control stays one string, so that it stops at its first error instead
+    of going on to COMMIT.
+    """
+    try:
+        text = body.decode()
+    except UnicodeDecodeError:
+        raise _invalid_argument("the statements are not UTF-8") from None
+    parsed = pb.ExecuteRequest().statements
+    for sql in sqltext.split_statements(text):
+        if parse_transaction_control(sql) is not None:
+            return [pb.Statement(sql=text)]
+        parsed.add(sql=sql)
+    if not parsed:
+        raise _invalid_argument(NO_STATEMENTS_MESSAGE)
+    return parsed
+
+
+def _fill_statement(statement: pb.Statement, item: Any) -> None:
+    if isinstance(item, str):
+        statement.sql = item
+        return
+    if not isinstance(item, list) or not item or not isinstance(item[0], str):
+        raise _invalid_argument(NO_STATEMENTS_MESSAGE)
+    statement.sql = item[0]
+    if len(item) == 1:
+        return
+    positional: list[Any] = []
+    named: dict[str, Any] = {}
+    for value in item[1:]:
+        if isinstance(value, dict):
+            named.update((name.lstrip(":@$"), one) for name, one in value.items())
+        else:
+            positional.append(value)
+    if positional and named:
+        positional, named = _merge_parameters(item[0], positional, named), {}
+    parameters = statement.parameters.add()
+    for name, value in named.items():
+        _set_value(parameters.named[name], value)
+    add = parameters.positional.add
+    for value in positional:
+        _set_value(add(), value)
+
+
+def _merge_parameters(sql: str, positional: list[Any], named: Mapping[str, Any]) -> list[Any]:
+    """Merge named and positional values into the order of the placeholders of ``sql``."""
+    count = 0
+    by_position: dict[int, Any] = {}
+    for part in sqltext.split_statements(sql):
+        in_part, names = script_parser.parse_placeholders(part)
+        by_position |= {count + at: named[name] for at, name in names.items() if name in named}
+        count += in_part
+    if (wanted := count - len(by_position)) != len(positional):
+        raise _invalid_argument(
+            f"a statement has {wanted} placeholders without a named value, "
+            f"but {len(positional)} positional values"
+        )
+    remaining = iter(positional)
+    return [by_position[at] if at in by_position else next(remaining) for at in range(count)]
+
+
+def _set_value(message: pb.Value, value: Any) -> None:
+    if isinstance(value, str):
+        blob = _HEX_BLOB.fullmatch(value) if "'" in value else None
+        if blob is None or len(blob[1]) % 2:
+            message.text = value
+        else:
+            message.blob = bytes.fromhex(blob[1])
+    elif value is None:
+        return
+    elif isinstance(value, int) and value in INT64_RANGE:
+        message.integer = int(value)  # also converts true and false
+    elif isinstance(value, int | float):
+        message.real = _real(value)
+    elif isinstance(value, list):
+        try:
+            message.blob = bytes(value)
+        except (TypeError, ValueError):
+            raise _invalid_argument(INVALID_BLOB_MESSAGE) from None
+    else:
+        raise _invalid_argument("a value is null, a number, a text, true, false or a list of bytes")
+
+
+def _real(value: float) -> float:
+    try:
+        return float(value)
+    except OverflowError:
+        raise _invalid_argument("a number is too large") from None
+
+
+def _reject_constant(word: str) -> Any:
+    raise ValueError(f"{word} is no JSON")
+
+
+_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)
+
+
+def _decode_json(body: bytes) -> Any:
+    try:
+        return orjson.loads(body)
+    except ValueError:  # orjson rejects 1e999, which is infinity to SQLite
+        return _DECODER.decode(body.decode())
+
+
+def _invalid_argument(text: str) -> GrpcError:
+    return GrpcError(Code.INVALID_ARGUMENT, text)
+
+
+# --- encoding results -----------------------------------------------------------------------------
+def _blob_to_base64(value: Any) -> str:
+    assert isinstance(value, bytes)
+    return base64.b64encode(value).decode()
+
+
+def _blob_to_array(value: Any, max_bytes: int = BLOB_ARRAY_CHUNK_BYTES) -> list[int] | str:
+    assert isinstance(value, bytes)
+    return list(value) if len(value) <= max_bytes else _LONG_BLOB_MARKER + value.hex()
+
+
+def expand_blob_arrays(text: bytes) -> Iterator[bytes]:
+    """Yield JSON in chunks, replacing each marked long blob with an array of byte values.
+
+    The encoder writes long blobs as marked hex strings, because building the array inside it would
+    hold the GIL for too long.
+    """
+    before, *rest = text.split(_LONG_BLOB_PREFIX)
+    yield before
+    for part in rest:
+        digits, _, after = part.partition(b'"')
+        start = b"["
+        for at in range(0, len(digits), 2 * BLOB_ARRAY_CHUNK_BYTES):
+            data = binascii.unhexlify(digits[at : at + 2 * BLOB_ARRAY_CHUNK_BYTES])
+            yield start + b",".join(map(_NUMBERS.__getitem__, data))
+            start = b","
+        yield b"]" + after
+
+
+class JsonWriter:
+    """Encodes results as compact or ``pretty`` JSON.
+
+    A ``depth`` argument is the value's nesting level.
+
+    Instances are shared; get one from ``get_json_writer``.
+    """
+
+    def __init__(self, *, pretty: bool, blob_array: bool) -> None:
+        self._pretty = pretty
+        listed = (
+            partial(_blob_to_array, max_bytes=MAX_PRETTY_BLOB_BYTES) if pretty else _blob_to_array
+        )
+        self._encode_blob = listed if blob_array else _blob_to_base64
+        self._encode = json.JSONEncoder(
+            ensure_ascii=False,
+            separators=(",", ": " if pretty else ":"),
+            indent=4 if pretty else None,
+            default=self._encode_blob,
+        ).encode
+        self.colon = ": " if pretty else ":"
+
+    def line_break(self, depth: int) -> str:
+        """Return a newline indented to ``depth``, or an empty string for compact output."""
+        return "\n" + "    " * depth if self._pretty else ""
+
+    def encode_value(self, value: Any, depth: int) -> str:
+        """Return the JSON text of a value at nesting level ``depth``."""
+        text = self._encode(value)
+        if "Infinity" in text:  # Python's spelling is not valid JSON
+            text = _TEXT_OR_INFINITE.sub(lambda found: _INFINITE.get(found[0], found[0]), text)
+        return text.replace("\n", self.line_break(depth)) if self._pretty else text
+
+    def encode_field(self, name: str, value: Any, depth: int) -> str:
+        """Return ``"name": value`` for an object at nesting level ``depth``."""
+        return (
+            f'{self.line_break(depth + 1)}"{name}"{self.colon}{self.encode_value(value, depth + 1)}'
+        )
+
+    def encode_rows(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> bytes:
+        """Return the rows of an array at nesting level ``depth``, without the array's brackets.
+
+        If ``names`` is not empty, each row is an object with these keys.
+        """
+        shown = [dict(zip(names, row, strict=True)) for row in rows] if names else rows
+        if self._pretty:
+            lines = (
+                self.line_break(depth + 1) + self.encode_value(one, depth + 1) for one in shown
+            )
+            return ",".join(lines).encode()
+        text = orjson.dumps(shown, default=self._encode_blob)
+        if b"null" in text:  # orjson also writes infinity as null
+            infinite = {float(name): orjson.Fragment(text) for name, text in _INFINITE.items()}
+            if not infinite.keys().isdisjoint(chain.from_iterable(rows)):
+                finite = [[infinite.get(value, value) for value in row] for row in rows]
+                return self.encode_rows(finite, names, depth)
+        return text[1:-1]
+
+
+@lru_cache
+def get_json_writer(*, pretty: bool = False, blob_array: bool = False) -> JsonWriter:
+    """Return the shared JSON writer for these formatting options."""
+    return JsonWriter(pretty=pretty, blob_array=blob_array)
+
+
+class RowsWriter:
+    """Encodes one result in steps: call ``encode_rows`` repeatedly, then ``encode_end``."""
+
+    RESULT_DEPTH: Final = 2  # the nesting level of an item of "results"
+
+    def __init__(
+        self, writer: JsonWriter, columns: Iterable[pb.Column], *, associative: bool
+    ) -> None:
+        described = [(column.name, column.declared_type.lower()) for column in columns]
+        self._writer = writer
+        self._names = [name for name, _ in described]
+        self._types = [declared for _, declared in described]
+        self._converters = [
+            (at, _boolean if declared == "boolean" else _date)
+            for at, declared in enumerate(self._types)
+            if declared == "boolean" or declared in _DATES
+        ]
+        self._associative = associative
+        self._has_started = False
+
+    def encode_rows(self, rows: Sequence[Sequence[Any]]) -> bytes:
+        """Return the JSON of the next rows.
+
+        The first rows are preceded by the column names and types.
+        """
+        if not rows:
+            return b""
+        if self._converters:
+            rows = [self._convert(row) for row in rows]
+        before = b"," if self._has_started else f"{self._head(rows[0])}[".encode()
+        self._has_started = True
+        names = self._names if self._associative else ()
+        return before + self._writer.encode_rows(rows, names, self.RESULT_DEPTH + 1)
+
+    def encode_end(self, extra_fields: Mapping[str, Any]) -> bytes:
+        """Return the JSON that closes the result, with extra fields such as "time" and "error"."""
+        writer, depth = self._writer, self.RESULT_DEPTH
+        if self._has_started:
+            text = writer.line_break(depth + 1) + "]"
+        elif self._associative:
+            text = self._head(()) + "[]"
+        else:
+            text = self._head(()).rpartition(",")[0]  # an empty result has no "values"
+        fields = "".join(
+            "," + writer.encode_field(name, value, depth) for name, value in extra_fields.items()
+        )
+        return f"{text}{fields}{writer.line_break(depth)}}}".encode()
+
+    def _head(self, first: Sequence[Any]) -> str:
+        types = self._types
+        if first:
+            types = [
+                declared or _TYPES.get(type(value), "")
+                for declared, value in zip(types, first, strict=True)
+            ]
+        # Cached, because queries repeat and encoding the head costs as much as a few rows.
+        is_cached = sum(map(len, (*self._names, *types))) <= _MAX_CACHED_HEAD_CHARS
+        head = _cached_head if is_cached else _head
+        return head(self._writer, tuple(self._names), tuple(types), self._associative)
+
+    def _convert(self, row: Sequence[Any]) -> list[Any]:
+        converted = list(row)
+        for at, convert in self._converters:
+            converted[at] = convert(converted[at])
+        return converted
+
+
+def _head(
+    writer: JsonWriter, names: tuple[str, ...], types: tuple[str, ...], associative: bool
+) -> str:
+    """Return the JSON that precedes a result's rows: the column names and types."""
+    depth = RowsWriter.RESULT_DEPTH
+    line = writer.line_break(depth + 1)
+    if associative:
+        head = "{" + writer.encode_field("types", dict(zip(names, types, strict=True)), depth)
+        return f'{head},{line}"rows"{writer.colon}'
+    head = "{" + writer.encode_field("columns", names, depth)
+    return f'{head},{writer.encode_field("types", types, depth)},{line}"values"{writer.colon}'
+
+
+_cached_head: Final = lru_cache(maxsize=256)(_head)
+
+ValueConverter = Callable[[Any], Any]
+
+
+def _boolean(value: Any) -> Any:
+    return value > 0 if isinstance(value, int) else value
+
+
+def _date(value: Any) -> Any:
+    """Convert a date column's value to RFC 3339.
+
+    A value that is not a valid time is returned unchanged.
+    """
+    if isinstance(value, int):
+        seconds = value / 1000 if abs(value) > _MAX_UNIX_SECONDS else value
+        try:
+            moment = datetime.fromtimestamp(seconds, UTC).replace(tzinfo=None)
+        except (ValueError, OverflowError, OSError):
+            return value
+        return _trim_fraction(moment.isoformat()) + "Z"
+    match = _TIME.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
+        return value
+    day, minute, second, fraction, zone = match.groups()
+    text = f"{day}T{minute or '00:00'}:{second or '00'}"
+    try:
+        datetime.fromisoformat(text)
+    except ValueError:
+        return value
+    return f"{_trim_fraction(f'{text}.{fraction or 0}')}{'Z' if zone in (None, '+00:00') else zone}"
+
+
+def _trim_fraction(moment: str) -> str:
+    """Remove trailing zeros from the fractional seconds of a timestamp."""
+    return moment.rstrip("0").rstrip(".") if "." in moment else moment

@@ -1,0 +1,265 @@
+"""HTTP responses in rqlite's format. Short ones are sent at once, and long ones in chunks."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+from dqlite_py.api.error_codes import Code
+from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
+from dqlite_py.api.sql_http.json_codec import RowsWriter, expand_blob_arrays, get_json_writer
+from dqlite_py.api.sql_http.options import UrlOptions
+from dqlite_py.api.web import JSON_CONTENT_TYPE, Headers
+from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied, UserEmpty
+from dqlite_py.errors import OutcomeUnknown, RequestTimeout
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.http.web import BodyReadError, WebResponse
+from dqlite_py.pb import sql_pb2 as pb
+
+JSON_UTF8_CONTENT_TYPE: Final = f"{JSON_CONTENT_TYPE}; charset=utf-8"
+JSON_HEADERS: Final = [("content-type", JSON_UTF8_CONTENT_TYPE)]
+FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a shorter response is sent in one write
+RESULTS_PER_TIME_SLICE: Final = 1000  # then the writer yields to the event loop
+NOT_RUN_MESSAGE: Final = "this has not happened"
+OUTCOME_UNKNOWN_MESSAGE: Final = (
+    "nobody knows whether this has happened, look before you send it again"
+)
+BASIC_AUTH_CHALLENGE: Final = ("www-authenticate", 'Basic realm="dqlite"')
+MISSING_PARAMETERS_MESSAGE: Final = (
+    'the statement wants values, which stand behind it in a list of its own: [["SELECT ?", 1]]'
+)
+_APSW_NO_BINDINGS_SUFFIX: Final = "but you didn't supply any!"
+_PRIMARY_CODE_MASK: Final = 0xFF  # extracts SQLite's primary code from an extended code
+
+
+class BufferedResponse:
+    """Buffers one HTTP response, so that its status can still change until the first flush."""
+
+    def __init__(self, response: WebResponse) -> None:
+        self.has_started = False  # the status line has been sent
+        self._response = response
+        self._parts: list[bytes] = []
+        self._buffered_bytes = 0
+        self._content_type = JSON_UTF8_CONTENT_TYPE
+
+    def set_content_type(self, content_type: str) -> None:
+        """Set the content type of a response that is not JSON."""
+        self._content_type = content_type
+
+    def buffer(self, data: bytes) -> bool:
+        """Append data to the buffer, and return whether the caller should now `flush`."""
+        self._parts.append(data)
+        self._buffered_bytes += len(data)
+        return self._buffered_bytes > FLUSH_THRESHOLD_BYTES
+
+    async def write(self, data: bytes) -> None:
+        """Append data to the buffer, and flush if the buffer is full."""
+        if self.buffer(data):
+            await self.flush()
+
+    async def flush(self) -> None:
+        """Send the data buffered so far, starting the response with status 200 if necessary."""
+        if not self.has_started:
+            self.has_started = True
+            await self._response.start(200, [("content-type", self._content_type)])
+        await self._write_buffered()
+
+    async def send_complete(self, body: bytes) -> None:
+        """Send ``body`` as the complete JSON response. Nothing may have been sent before."""
+        self.has_started = True
+        await self._response.start(200, JSON_HEADERS, body_bytes=len(body))
+        await self._response.write(body)
+
+    async def end(self) -> None:
+        """Finish the response by sending the remaining data."""
+        if not self.has_started:
+            self.has_started = True
+            headers = [("content-type", self._content_type)]
+            await self._response.start(200, headers, body_bytes=self._buffered_bytes)
+        await self._write_buffered()
+
+    async def _write_buffered(self) -> None:
+        data = b"".join(self._parts)
+        self._parts, self._buffered_bytes = [], 0
+        await self._response.write(data)
+
+    async def send_error(
+        self, status: int, text: str, headers: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        """Send a JSON error with the given status. The response must not have started."""
+        assert not self.has_started
+        self.has_started = True
+        body = get_json_writer().encode_value({"error": text}, 0).encode() + b"\n"
+        all_headers: Headers = [("content-type", JSON_UTF8_CONTENT_TYPE), *headers]
+        await self._response.start(status, all_headers, body_bytes=len(body))
+        await self._response.write(body)
+
+    async def send_refusal(self, refused: GrpcError) -> None:
+        """Send the HTTP error for a request that changed nothing.
+
+        Raises BodyUnusable if the response has already started.
+        """
+        if self.has_started:
+            raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # aborts the response
+        cause = refused.__cause__
+        text = strip_error_prefix(refused.text)
+        status = HTTP_STATUS_BY_CODE.get(refused.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+        if isinstance(cause, AuthRefusal) and not isinstance(cause, PermissionDenied):
+            status = HTTPStatus.UNAUTHORIZED  # credentials are missing or wrong
+        if isinstance(cause, UserEmpty):
+            text += ": send a name and a password, as by curl -u NAME:PASSWORD"
+        if isinstance(cause, RequestTimeout):
+            text += ": `dqlite-py status --cluster` tells whether servers are missing"
+        headers = [BASIC_AUTH_CHALLENGE] if status == HTTPStatus.UNAUTHORIZED else []
+        await self.send_error(int(status), text, headers)
+
+
+def is_outcome_unknown(refused: GrpcError) -> bool:
+    """Return whether a write that ended with this status may have been committed."""
+    return refused.code is Code.DEADLINE_EXCEEDED or isinstance(refused.__cause__, OutcomeUnknown)
+
+
+def strip_error_prefix(text: str) -> str:
+    """Remove the "etcdserver: " or "dqlite: " prefix of a gRPC error message."""
+    return text.removeprefix("etcdserver: ").removeprefix("dqlite: ")
+
+
+class ResultsWriter:
+    """Writes the JSON array of results into a response, one result for each SQL string."""
+
+    def __init__(self, response: BufferedResponse, options: UrlOptions) -> None:
+        self.writes_in_flight = 0  # results that depend on the write in flight
+        self.has_written = False
+        self.has_error = False  # SQLite has rejected a statement
+        self._response = response
+        self._options = options
+        self._blobs_as_arrays = options.is_enabled("blob_array")
+        self._writer = get_json_writer(
+            pretty=options.is_enabled("pretty"), blob_array=self._blobs_as_arrays
+        )
+        self._has_timings = options.is_enabled("timings")
+        self._started_s = time.perf_counter()
+        self._count = 0
+        self._version = 0  # the newest version of the database that the request wrote or read
+
+    def observe_version(self, version: int) -> None:
+        """Record the version of the database that a statement wrote or read."""
+        self._version = max(self._version, version)
+
+    async def add_result(self, fields: Mapping[str, Any]) -> None:
+        """Add one complete result with the given JSON fields."""
+        text = self._begin_result() + self._writer.encode_value(fields, RowsWriter.RESULT_DEPTH)
+        if self._response.buffer(text.encode()):
+            await self._response.flush()
+        if self._count % RESULTS_PER_TIME_SLICE == 0:
+            await asyncio.sleep(0)
+
+    async def add_error(
+        self, error: pb.StatementError, fields: Mapping[str, Any] | None = None
+    ) -> None:
+        """Add the result of a statement that SQLite rejected."""
+        self.has_error = True
+        described = sqlite_error_fields(error)
+        if self._options.error_format:
+            del described["error_v2" if self._options.error_format == "v1" else "error"]
+        await self.add_result({**described, **(fields or {})})
+
+    async def add_rows(
+        self, columns: Iterable[pb.Column], rows: Sequence[Any], fields: Mapping[str, Any]
+    ) -> None:
+        """Add a result whose rows are all in memory."""
+        writer = self.new_rows_writer(columns)
+        await self.write(
+            self._begin_result().encode() + writer.encode_rows(rows) + writer.encode_end(fields)
+        )
+
+    async def begin_rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
+        """Start a result whose rows are streamed.
+
+        Pass the output of the returned writer to ``write``.
+        """
+        await self.write(self._begin_result().encode())
+        return self.new_rows_writer(columns)
+
+    def new_rows_writer(self, columns: Iterable[pb.Column]) -> RowsWriter:
+        """Return an encoder for a result with these columns."""
+        return RowsWriter(
+            self._writer, columns, associative=self._options.is_enabled("associative")
+        )
+
+    async def write(self, text: bytes) -> None:
+        """Write encoded JSON to the response, expanding long blobs if `blob_array` is set."""
+        if not self._blobs_as_arrays:
+            await self._response.write(text)
+            return
+        for chunk in expand_blob_arrays(text):
+            await self._response.write(chunk)
+            await asyncio.sleep(0)
+
+    def timing_fields(self, started_s: float) -> dict[str, float]:
+        """Return the "time" field for a statement, or no field unless the URL has `timings`."""
+        return {"time": _elapsed_s(started_s)} if self._has_timings else {}
+
+    async def end(self) -> None:
+        """Close the results array, add the request-level fields, and finish the response."""
+        write = self._writer
+        text = f"{write.line_break(1)}]" if self._count else self._head() + "]"
+        fields = self.timing_fields(self._started_s)
+        if self._version and self._options.is_enabled("queue"):
+            fields["sequence_number"] = self._version
+        if self._version and self._options.is_enabled("raft_index"):
+            fields["raft_index"] = (self._version + 1) // 2  # see "Versions" in sql/DESIGN.md
+        for name, value in fields.items():
+            text += "," + write.encode_field(name, value, 0)
+        self._response.buffer(f"{text}{write.line_break(0)}}}\n".encode())
+        await self._response.end()
+
+    async def end_with_refusal(self, refused: GrpcError, count: int) -> None:
+        """Finish the response after a gRPC error, repeating it until there are ``count`` results.
+
+        Re-raises ``refused`` if nothing has been written or sent, so that it becomes an HTTP error
+        status. Some clients then retry on the next server.
+        """
+        is_unknown = self.writes_in_flight and is_outcome_unknown(refused)
+        if not (is_unknown or self.has_written or self._response.has_started):
+            raise refused
+        text = strip_error_prefix(refused.text)
+        in_flight_end = self._count + self.writes_in_flight if is_unknown else 0
+        while self._count < max(count, 1):
+            message = f"{OUTCOME_UNKNOWN_MESSAGE if self._count < in_flight_end else NOT_RUN_MESSAGE}: {text}"
+            await self.add_result(self.error_fields(message if is_unknown else text))
+        await self.end()
+
+    def error_fields(self, text: str) -> dict[str, Any]:
+        """Return the fields of an error that has no SQLite result code."""
+        return (
+            {"error_v2": {"message": text}}
+            if self._options.error_format == "v2"
+            else {"error": text}
+        )
+
+    def _begin_result(self) -> str:
+        self._count += 1
+        before = self._head() if self._count == 1 else ","
+        return before + self._writer.line_break(RowsWriter.RESULT_DEPTH)
+
+    def _head(self) -> str:
+        return f'{{{self._writer.line_break(1)}"results"{self._writer.colon}['
+
+
+def sqlite_error_fields(error: pb.StatementError) -> dict[str, Any]:
+    """Return a SQLite error in both of rqlite's formats, "error" and "error_v2"."""
+    codes = {"code": error.code & _PRIMARY_CODE_MASK, "extended_code": error.code}
+    message = (
+        MISSING_PARAMETERS_MESSAGE
+        if error.message.endswith(_APSW_NO_BINDINGS_SUFFIX)
+        else error.message
+    )
+    return {"error": message, "error_v2": {"message": message, "sqlite": codes}}
+
+
+def _elapsed_s(started_s: float) -> float:
+    return round(time.perf_counter() - started_s, 9)

@@ -1,0 +1,482 @@
+"""Execution of scripts: requests with transaction control or with multi-statement strings.
+
+Outside a transaction, statements use the same calls as in any other request. A transaction is one
+Transact call. Its results are buffered until it has ended, so that the response never reports
+success for a write that was lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from dqlite_py import sqltext
+from dqlite_py.api.sql_http import bidi_call
+from dqlite_py.api.sql_http.options import UrlOptions
+from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE, ResultsWriter
+from dqlite_py.api.sql_http.script_parser import (
+    BEGIN_PATTERN,
+    FOREIGN_KEYS_PRAGMA_PATTERN,
+    NESTED_BEGIN_MESSAGE,
+    ScriptStep,
+    TransactionNesting,
+    statement_error,
+)
+from dqlite_py.api.sql_http.statements import (
+    READ_ONLY_KEYWORDS,
+    SQL_PATH_PREFIX,
+    HttpStatementRunner,
+    RouteCaller,
+    create_database,
+    dry_run_on_empty_database,
+    require_creatable_database,
+)
+from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sqlite.user.statements import (
+    SQLITE_ABORT_ROLLBACK,
+    SQLITE_INTERRUPT,
+    SQLITE_MISUSE,
+    SQLITE_TOOBIG,
+)
+from dqlite_py.transaction_control import parse_transaction_control
+
+SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
+
+MAX_BATCH_STEPS: Final = 1000
+MAX_BATCH_CHARACTERS: Final = 256 << 10
+MAX_BUFFERED_RESULT_BYTES: Final = 32 << 20  # per transaction
+SQLITE_CONSTRAINT: Final = 19
+SQLITE_ABORT: Final = 4
+LEFT_OPEN_MESSAGE: Final = (
+    "the transaction was still open at the end of the request and was rolled back: send BEGIN and "
+    "COMMIT in one request, or put `transaction` in its URL"
+)
+ROLLED_BACK_MESSAGE: Final = "rolled back, because the transaction failed: {0}"
+URL_TRANSACTION_MESSAGE: Final = "{0}: remove {1} from the request, or `transaction` from its URL"
+RESULTS_TOO_LARGE_MESSAGE: Final = f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: ask for fewer rows"
+DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
+CANNOT_QUALIFY_MESSAGE: Final = (
+    "the leader runs an older version without qualify_columns: upgrade it, or remove the option"
+)
+# The error with which a leader of an earlier release rejects a batch.
+_UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it wants"
+
+
+class StepQueue:
+    """The remaining steps of a request. A worker thread parses them, one batch at a time."""
+
+    def __init__(self, source: Iterator[ScriptStep], executor: BoundedExecutor) -> None:
+        self._source = source
+        self._executor = executor
+        self.parsed: deque[ScriptStep] = deque()
+
+    async def peek(self) -> ScriptStep | None:
+        """Return the next step without removing it, parsing more if necessary; None at the end."""
+        if not self.parsed:
+            self.parsed.extend(await self._executor.run(self._parse_batch))
+        return self.parsed[0] if self.parsed else None
+
+    def leading_plain_steps(self) -> Iterator[ScriptStep]:
+        """Yield the parsed steps up to the first that has an error or is transaction control."""
+        return takewhile(lambda step: step.control is None and step.error is None, self.parsed)
+
+    def leading_steps_before_pragma(self) -> Iterator[ScriptStep]:
+        """Like ``leading_plain_steps``, but also stop at PRAGMA foreign_keys."""
+        return takewhile(
+            lambda step: not FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql), self.leading_plain_steps()
+        )
+
+    def pop_statements(self, steps: Iterable[ScriptStep]) -> list[pb.Statement]:
+        """Remove the given leading steps from the queue, and return them as Statement messages."""
+        return [self.parsed.popleft().to_statement() for _ in list(steps)]
+
+    async def skip_rest_of_string(self) -> None:
+        """Drop the remaining steps of the current SQL string."""
+        while await self.peek() is not None and not self.parsed.popleft().ends_string:
+            pass
+
+    def _parse_batch(self) -> list[ScriptStep]:
+        batch, characters = [], 0
+        for step in islice(self._source, MAX_BATCH_STEPS):
+            batch.append(step)
+            characters += len(step.sql)
+            if characters > MAX_BATCH_CHARACTERS:
+                break
+        return batch
+
+
+class _BufferedResult(NamedTuple):
+    """The result or error of one SQL string, buffered until its transaction ends."""
+
+    outcome: pb.Result | pb.StatementError
+    timing: dict[str, float]
+
+
+class _Aborted(Exception):
+    """The transaction was rolled back, and no later statement of the request may run."""
+
+    def __init__(self, error: pb.StatementError) -> None:
+        super().__init__(error.message)
+        self.error = error
+
+
+class HttpScriptRunner:
+    """Runs the steps of one script.
+
+    Every method may raise Refused; see ``ResultsWriter.end_with_refusal``.
+    """
+
+    def __init__(
+        self,
+        run: RouteCaller,
+        options: UrlOptions,
+        results: ResultsWriter,
+        executor: BoundedExecutor,
+        source: Iterator[ScriptStep],
+    ) -> None:
+        self._run = run
+        self._options = options
+        self._results = results
+        self._executor = executor
+        self._statements = HttpStatementRunner(run, options, results, executor)
+        self._steps = StepQueue(source, executor)
+        self._buffered: list[_BufferedResult] = []
+        self._buffered_bytes = 0
+        self._batch_steps = MAX_BATCH_STEPS
+        self._string_changes = 0  # rows changed by the latest write of the current string
+        self._sends_batches = True  # an older leader takes one statement at a time
+        self._remaining_s = (
+            options.db_timeout_ms / 1000 or None
+        )  # the rest of db_timeout, for transactions
+        self._started_s = time.perf_counter()  # when the latest call started
+
+    # --- without `transaction` in the URL ---------------------------------------------------
+    async def run(self, run_singles: SingleStatementRunner) -> None:
+        """Run the steps as a SQLite connection in autocommit mode does."""
+        while (step := await self._steps.peek()) is not None:
+            self._started_s = time.perf_counter()
+            nesting, error = TransactionNesting(), step.error
+            if step.control is not None:
+                error = nesting.apply(step.control)
+            if error is not None:
+                await self._steps.skip_rest_of_string()
+                await self._results.add_error(error, self._timing())
+                if BEGIN_PATTERN.match(
+                    step.sql
+                ):  # what follows was not meant to be committed on its own
+                    await self._fail_the_rest()
+            elif nesting.is_open:
+                await self._explicit_transaction()
+            elif FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql):
+                _, value = sqltext.parse_pragma(step.sql)
+                self._statements.connection.foreign_keys = sqltext.is_pragma_on(value or "")
+                self._buffer_result(pb.Result())
+                await self._flush_buffered()
+            elif step.ends_string:
+                singles = takewhile(
+                    lambda step: step.ends_string, self._steps.leading_steps_before_pragma()
+                )
+                await run_singles(self._statements, self._steps.pop_statements(singles))
+            else:
+                leading = takewhile(
+                    lambda step: not step.ends_string, self._steps.leading_steps_before_pragma()
+                )
+                error = await self._statements.write_without_results(
+                    self._steps.pop_statements(leading)
+                )
+                if error is not None:
+                    await self._steps.skip_rest_of_string()
+                    await self._results.add_error(error, self._timing())
+
+    async def _explicit_transaction(self) -> None:
+        """Run the transaction that the next step begins, and report its results."""
+        try:
+            await self._in_transaction(self._until_transaction_ends)
+        except _Aborted as aborted:
+            self._fail_buffered(ROLLED_BACK_MESSAGE.format(aborted.error.message))
+            await self._flush_buffered()
+            await self._steps.skip_rest_of_string()
+            await self._results.add_error(aborted.error, self._timing())
+            await self._fail_the_rest()
+        else:
+            await self._flush_buffered()
+
+    async def _fail_the_rest(self) -> None:
+        not_run = statement_error(f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT)
+        while await self._steps.peek() is not None:
+            await self._steps.skip_rest_of_string()
+            await self._results.add_error(not_run)
+
+    async def _until_transaction_ends(self, stream: bidi_call.InProcessBidiCall) -> None:
+        nesting = TransactionNesting()
+        while (step := await self._steps.peek()) is not None:
+            control, error = step.control, step.error
+            if control is not None:
+                error = nesting.apply(control)
+            if control is None and error is None:
+                error, is_open = await self._execute(stream, self._steps.leading_plain_steps())
+                if error is not None and not is_open:  # by OR ROLLBACK or RAISE(ROLLBACK)
+                    self._void_buffered()
+                    await self._buffer_error(error)
+                    return
+            elif control is not None and error is None:
+                if not nesting.is_open:
+                    if control.verb != "ROLLBACK":
+                        await self._commit(stream, len(self._buffered) + 1)
+                    self._buffer_result(pb.Result())
+                    return
+                if control.verb == "BEGIN":
+                    self._buffer_result(pb.Result())
+                elif (failure := (await self._execute(stream, [step]))[0]) is not None:
+                    raise _Aborted(failure)  # the savepoints are no longer those in ``nesting``
+            if error is not None:
+                await self._buffer_error(error)
+        self._fail_buffered(LEFT_OPEN_MESSAGE)
+
+    # --- with `transaction` in the URL ------------------------------------------------------
+    async def run_atomically(self, *, error_alone: bool = False) -> None:
+        """Run all steps in one transaction. The results end with the first error.
+
+        With ``error_alone``, the error is the only result of a failed transaction. The steps must
+        have no ``control``; see ``adapt_to_url_transaction``.
+        """
+        try:
+            await self._in_transaction(self._until_error)
+        except _Aborted as aborted:
+            self._void_buffered()
+            if error_alone:
+                self._buffered.clear()
+            elif await self._steps.peek() is None:  # the commit failed
+                del self._buffered[-1:]
+            self._buffered.append(_BufferedResult(aborted.error, self._timing()))
+        await self._flush_buffered()
+
+    async def _until_error(self, stream: bidi_call.InProcessBidiCall) -> None:
+        while (step := await self._steps.peek()) is not None:
+            error = (
+                step.error or (await self._execute(stream, self._steps.leading_plain_steps()))[0]
+            )
+            if error is not None:
+                raise _Aborted(error)
+        await self._commit(stream, len(self._buffered))
+
+    # --- one Transact call ------------------------------------------------------------------
+    async def _in_transaction(
+        self, body: Callable[[bidi_call.InProcessBidiCall], Awaitable[None]]
+    ) -> None:
+        """Run ``body`` in a transaction, which is rolled back unless ``body`` commits it."""
+        begin = pb.TransactRequest.Begin(
+            database=self._options.database, connection=self._statements.connection, packs_rows=True
+        )
+        for may_create in (True, False):
+            async with bidi_call.open_bidi_call(self._run, SQL_PATH_PREFIX + "Transact") as stream:
+                try:
+                    response = await stream.exchange(pb.TransactRequest(begin=begin))
+                except GrpcError as refused:
+                    if not may_create:
+                        raise
+                    require_creatable_database(refused, self._options)
+                else:
+                    _require_success(response)
+                    await body(stream)
+                    return
+            await self._create_database()
+
+    async def _create_database(self) -> None:
+        """Create the missing database, unless the first steps would fail on an empty database."""
+        await self._steps.peek()
+        request = pb.ExecuteRequest()
+        for step in self._steps.leading_plain_steps():
+            control = parse_transaction_control(step.sql)
+            if control is not None and control.verb == "ROLLBACK TO":
+                break
+            request.statements.append(step.to_statement() if control is None else pb.Statement())
+        refusal = await self._executor.run(dry_run_on_empty_database, request)
+        if refusal is not None:
+            for _ in range(refusal.error.statement):
+                self._buffer_result(pb.Result())
+            raise _Aborted(refusal.error)
+        await create_database(self._run, self._options.database)
+
+    async def _execute(
+        self, stream: bidi_call.InProcessBidiCall, steps: Iterable[ScriptStep]
+    ) -> tuple[pb.StatementError | None, bool]:
+        """Run a batch of the next steps, and buffer the results of those that succeed.
+
+        Returns the error of the step that failed, if any, and whether the transaction is still
+        open. A failed step stays at the head of the queue. Raises _Aborted if anything but a
+        constraint violation ended the transaction.
+        """
+        # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
+        statements = [
+            pb.Statement() if FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql) else step.to_statement()
+            for step in islice(steps, self._batch_steps if self._sends_batches else 1)
+        ]
+        response = await self._send(stream, statements)
+        # The steps after an error are sent again, so batches shrink where errors are frequent.
+        is_complete = len(response.results) == len(statements)
+        self._batch_steps = min(2 * self._batch_steps, MAX_BATCH_STEPS) if is_complete else 1
+        for statement, result in zip(statements, response.results, strict=False):
+            self._statements.update_counters(statement, result)
+            self._buffer_result(result)
+        if not response.HasField("error"):
+            return None, True
+        if not response.open and response.error.code & 0xFF != SQLITE_CONSTRAINT:
+            _require_success(response)
+        return response.error, response.open
+
+    async def _send(
+        self, stream: bidi_call.InProcessBidiCall, statements: list[pb.Statement]
+    ) -> pb.TransactResponse:
+        """Send a batch. An older leader runs only its first statement."""
+        if self._sends_batches:
+            batch = pb.TransactRequest.Batch(statements=statements)
+            response = await self._timed_exchange(stream, pb.TransactRequest(batch=batch))
+            if response.results or response.error.message != _UNKNOWN_REQUEST:
+                return response
+            if self._options.is_enabled("qualify_columns"):
+                raise _Aborted(statement_error(CANNOT_QUALIFY_MESSAGE, SQLITE_MISUSE))
+            self._sends_batches = False
+        response = await self._timed_exchange(stream, pb.TransactRequest(execute=statements[0]))
+        if not response.HasField("error"):
+            response.results.append(response.result)
+        return response
+
+    async def _timed_exchange(
+        self, stream: bidi_call.InProcessBidiCall, request: pb.TransactRequest
+    ) -> pb.TransactResponse:
+        self._started_s = time.perf_counter()
+        try:
+            async with asyncio.timeout(self._remaining_s):
+                response: pb.TransactResponse = await stream.exchange(request)
+        except TimeoutError:
+            raise _Aborted(statement_error(DB_TIMEOUT_MESSAGE, SQLITE_INTERRUPT)) from None
+        if self._remaining_s is not None:
+            self._remaining_s -= time.perf_counter() - self._started_s
+        return response
+
+    async def _commit(self, stream: bidi_call.InProcessBidiCall, results: int) -> None:
+        """Commit; ``results`` is how many results of the response depend on the outcome."""
+        self._started_s = time.perf_counter()
+        self._results.writes_in_flight = max(1, results)
+        response = await stream.exchange(pb.TransactRequest(commit=pb.TransactRequest.Commit()))
+        self._results.writes_in_flight = 0
+        _require_success(response)
+        self._results.has_written = True
+        self._results.observe_version(response.version)
+
+    # --- results that are buffered until their transaction ends -----------------------------------
+    def _buffer_result(self, result: pb.Result) -> None:
+        """Remove the step that just succeeded, and buffer its result if it ends a SQL string."""
+        step = self._steps.parsed[0]
+        self._string_changes = result.rows_affected or self._string_changes
+        if step.ends_string:
+            if step.control is not None and step.control.verb == "COMMIT" and self._string_changes:
+                result.rows_affected = self._string_changes  # of "BEGIN; INSERT ...; COMMIT"
+                result.last_insert_rowid = self._statements.connection.last_insert_rowid
+            self._string_changes = 0
+            self._buffered_bytes += result.ByteSize()
+            if self._buffered_bytes > MAX_BUFFERED_RESULT_BYTES and result.columns:
+                raise _Aborted(statement_error(RESULTS_TOO_LARGE_MESSAGE, SQLITE_TOOBIG))
+            self._buffered.append(_BufferedResult(result, self._timing()))
+        self._steps.parsed.popleft()
+
+    async def _buffer_error(self, error: pb.StatementError) -> None:
+        await self._steps.skip_rest_of_string()
+        self._string_changes = 0
+        self._buffered.append(_BufferedResult(error, self._timing()))
+
+    def _void_buffered(self) -> None:
+        """Empty the buffered results of a failed transaction, since it changed nothing."""
+        self._replace_successes(pb.Result())
+
+    def _fail_buffered(self, message: str) -> None:
+        self._replace_successes(statement_error(message, SQLITE_ABORT))
+
+    def _replace_successes(self, outcome: pb.Result | pb.StatementError) -> None:
+        self._buffered = [
+            buffered._replace(outcome=outcome)
+            if isinstance(buffered.outcome, pb.Result)
+            else buffered
+            for buffered in self._buffered
+        ]
+
+    async def _flush_buffered(self) -> None:
+        buffered, self._buffered = self._buffered, []
+        self._buffered_bytes = self._string_changes = 0
+        for outcome, timing in buffered:
+            if isinstance(outcome, pb.Result):
+                await self._statements.add_write_result(outcome, timing)
+            else:
+                await self._results.add_error(outcome, timing)
+
+    def _timing(self) -> dict[str, float]:
+        return self._results.timing_fields(self._started_s)
+
+
+def _require_success(response: pb.TransactResponse) -> None:
+    """Raise for the error of a response that has ended the transaction without a commit."""
+    if (
+        response.error.code == SQLITE_ABORT_ROLLBACK
+    ):  # the same request may succeed if it is sent again
+        raise GrpcError(Code.UNAVAILABLE, response.error.message)
+    if response.HasField("error"):
+        raise _Aborted(response.error)
+
+
+def adapt_to_url_transaction(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep]:
+    """Adapt steps to run inside the transaction that the URL option `transaction` opens.
+
+    BEGIN, COMMIT and ROLLBACK become errors. Savepoint statements run as ordinary statements.
+    """
+    for step in steps:
+        verb = None if step.control is None else step.control.verb
+        if verb in {"BEGIN", "COMMIT", "ROLLBACK"}:
+            reason = NESTED_BEGIN_MESSAGE if verb == "BEGIN" else "cannot end the transaction early"
+            error = statement_error(URL_TRANSACTION_MESSAGE.format(reason, verb))
+            yield ScriptStep(step.sql, step.ends_string, error=error)
+        else:
+            yield step._replace(control=None)
+
+
+def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
+    """Return whether a script only reads.
+
+    Transaction control counts as reading unless ``is_atomic``.
+    """
+    return all(
+        not is_atomic if step.control else sqltext.first_word(step.sql) in READ_ONLY_KEYWORDS
+        for step in steps
+    )
+
+
+async def run_read_only_script(
+    statements: HttpStatementRunner, results: ResultsWriter, steps: Sequence[ScriptStep]
+) -> None:
+    """Run a read-only script on one snapshot, which also isolates any transaction in it."""
+    started_s, nesting = time.perf_counter(), TransactionNesting()
+    queries = (step.to_statement() for step in steps if step.control is None)
+    responses = iter(await statements.query_snapshot(queries))
+    failure: pb.StatementError | None = None  # of the current string
+    for number, step in enumerate(steps, 1):
+        response = next(responses) if step.control is None else None
+        if failure is None:
+            failure = step.error if step.control is None else nesting.apply(step.control)
+        if failure is None and response is not None and response.HasField("error"):
+            failure = response.error
+        if failure is None and number == len(steps) and nesting.is_open:
+            failure = statement_error(LEFT_OPEN_MESSAGE, SQLITE_ABORT)
+        if not step.ends_string:
+            continue
+        if failure is not None:
+            response, failure = pb.QueryResponse(error=failure), None
+        if response is None:
+            await results.add_result(results.timing_fields(started_s))
+        else:
+            await statements.add_read_result(response, started_s)

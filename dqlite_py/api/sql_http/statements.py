@@ -1,0 +1,489 @@
+"""Execution of a request's single statements as calls of dqlite.v1.SQL."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol
+
+import msgpack
+
+from dqlite_py import sqltext
+from dqlite_py.api.error_codes import Code
+from dqlite_py.api.sql_http.json_codec import RowsWriter
+from dqlite_py.api.sql_http.options import UrlOptions
+from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter, strip_error_prefix
+from dqlite_py.errors import DatabaseExists, DatabaseNotFound
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql import values
+from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
+from dqlite_py.sqlite.user.change_log import is_change_log_pragma
+from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database as refusal_by_new
+from dqlite_py.sqlite.user.statements import SQLITE_FULL, SQLITE_TOOBIG
+from dqlite_py.sqltext import statement_pattern
+
+SQL_PATH_PREFIX: Final = "/dqlite.v1.SQL/"
+EXECUTE_PATH: Final = SQL_PATH_PREFIX + "Execute"
+READ_PATH: Final = SQL_PATH_PREFIX + "Read"
+SQLITE_READONLY: Final = 8
+# SQLite errors that may be caused by the size of the whole batch, not by one statement.
+WHOLE_REQUEST_ERROR_CODES: Final = frozenset({SQLITE_FULL, SQLITE_TOOBIG})
+READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
+# PRAGMA and VACUUM must run alone, not in a batch.
+UNBATCHABLE_PATTERN: Final = statement_pattern(r"(?:pragma|vacuum)\b")
+_CHANGES_ROWS: Final = statement_pattern(r"(?:insert|replace|update|delete|with)\b")
+MAYBE_READ_KEYWORDS: Final = READ_ONLY_KEYWORDS | {"WITH", "PRAGMA"}
+ROWS_PER_TIME_SLICE: Final = 1000  # then the encoder yields to the event loop
+STATEMENTS_PER_TIME_SLICE: Final = 1000
+SMALL_BATCH_SIZE: Final = 64
+DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``dry_run_on_empty_database``
+NO_TRANSACTION_MESSAGE: Final = "queries of this database have no transaction: ask without it"
+READ_ONLY_ENDPOINT_MESSAGE: Final = "this writes, and /db/query only reads: send it to /db/execute"
+NO_DATABASE_MESSAGE: Final = "there is no such database; with `create` in the URL it is made"
+CREATE_DENIED_MESSAGE: Final = (
+    "there is no database {0}, and only root makes one: `dqlite-py sql {0} --create`"
+)
+
+
+class RouteCaller(Protocol):
+    """Calls a route of the route table with the credentials of the HTTP client."""
+
+    async def __call__(self, path: str, *arguments: Any) -> Any:
+        """Return the route's response. Raises Refused, with the handler's error as its cause."""
+
+
+async def write_one(
+    run: RouteCaller,
+    options: UrlOptions,
+    answer: BufferedResponse,
+    statements: Sequence[pb.Statement],
+) -> RouteCaller | None:
+    """Fast path for the most common request, a single write: run it and send the response.
+
+    Returns None if the response was sent. Otherwise the write failed or returned rows, and the
+    result is a ``RouteCaller`` whose next call replays that outcome for the general path.
+    """
+    request = _request(statements, options, options.connection)
+    outcome: pb.ExecuteResponse | GrpcError
+    try:
+        outcome = await run(EXECUTE_PATH, request)
+    except GrpcError as refused:
+        outcome = refused
+    else:
+        results = outcome.results
+        # Each protobuf field access creates an object.
+        if len(results) == 1 and not (result := results[0]).columns:
+            rowid, rows = result.last_insert_rowid, result.rows_affected
+            changed = f'"last_insert_id":{rowid}' if rowid else ""
+            if rows:
+                changed += f'{"," if rowid else ""}"rows_affected":{rows}'
+            await answer.send_complete(b'{"results":[{%b}]}\n' % changed.encode())
+            return None
+    known = [outcome]
+
+    async def again(path: str, *arguments: Any) -> Any:
+        if not known:
+            return await run(path, *arguments)
+        outcome = known.pop()
+        if isinstance(outcome, GrpcError):
+            raise outcome
+        return outcome
+
+    return again
+
+
+def _request(
+    statements: Sequence[pb.Statement],
+    options: UrlOptions,
+    connection: pb.Connection,
+    *,
+    each: bool = False,
+) -> pb.ExecuteRequest:
+    return pb.ExecuteRequest(
+        database=options.database,
+        statements=statements,
+        timeout_ms=options.db_timeout_ms,
+        connection=connection,
+        each=each and len(statements) > 1,
+    )
+
+
+class HttpStatementRunner:
+    """Runs the single statements of one request in order, and writes their results."""
+
+    def __init__(
+        self,
+        run: RouteCaller,
+        options: UrlOptions,
+        results: ResultsWriter,
+        executor: BoundedExecutor,
+    ) -> None:
+        self._run = run
+        self._executor = executor
+        self._options = options
+        self._results = results
+        # Carries last_insert_rowid() and changes() from each call of this request to the next.
+        self.connection = pb.Connection()
+        self.connection.CopyFrom(options.connection)
+
+    def update_counters(self, statement: pb.Statement, result: pb.Result) -> None:
+        """Update last_insert_rowid(), changes() and total_changes() after a statement."""
+        connection = self.connection
+        connection.last_insert_rowid = result.last_insert_rowid
+        connection.total_changes += result.total_changes
+        if result.rows_affected or (not result.columns and _CHANGES_ROWS.match(statement.sql)):
+            connection.changes = result.rows_affected
+
+    # --- writing ----------------------------------------------------------------------------
+    async def write_each(self, statements: Sequence[pb.Statement]) -> None:
+        """Run writes as if each were its own transaction: one failure does not stop the rest.
+
+        The statements go to the leader as one batch, which costs about as much as one statement. If
+        one fails, the batch has no effect, and the statements before it are resent without it. More
+        failures are then likely, so later batches tell the leader to continue after errors. An
+        older leader ignores that request, so the batches also become small.
+        """
+        if len(statements) == 1:
+            await self.write_atomically(statements)
+            return
+        # With foreign keys on, a later statement could mask a deferred violation, so the leader
+        # must check after each statement from the start.
+        at, batch_size, each = 0, len(statements), self.connection.foreign_keys
+        while at < len(statements):
+            part, started_s = _leading_batch(statements[at : at + batch_size]), time.perf_counter()
+            response = await self._execute(part, each=each)
+            each = True
+            if not response.HasField("error"):
+                await self._add_write_results(response, started_s)
+                at, batch_size = at + len(part), max(2 * batch_size, SMALL_BATCH_SIZE)
+                continue
+            error, failed = response.error, response.error.statement
+            if len(part) == 1 or (failed == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES):
+                await self._results.add_error(error, self._results.timing_fields(started_s))
+                at, batch_size = at + 1, min(batch_size, SMALL_BATCH_SIZE)
+            elif failed >= len(part) or error.code in WHOLE_REQUEST_ERROR_CODES:
+                batch_size = len(part) // 2  # a smaller batch may succeed
+            else:
+                batch_size = failed
+
+    async def write_without_results(
+        self, leading: Sequence[pb.Statement]
+    ) -> pb.StatementError | None:
+        """Run statements that are not the last of their SQL string, and so produce no result.
+
+        Returns the first error. As in SQLite, the statements before the error stay committed.
+        """
+        at, batch_size = 0, 1 if self.connection.foreign_keys else len(leading)
+        while at < len(leading):
+            part = _leading_batch(leading[at : at + batch_size])
+            response = await self._execute(part, results=1)
+            error = response.error
+            if not response.HasField("error"):
+                at += len(part)
+            elif len(part) == 1 or (
+                error.statement == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES
+            ):
+                return error
+            else:
+                batch_size = min(error.statement or len(part), len(part) // 2)
+        return None
+
+    async def write_atomically(self, statements: Sequence[pb.Statement]) -> None:
+        """Run statements in one transaction. If one fails, its error is the last result."""
+        started_s = time.perf_counter()
+        response = await self._execute(statements)
+        if not response.HasField("error"):
+            await self._add_write_results(response, started_s)
+            return
+        for _ in range(min(response.error.statement, len(statements) - 1)):
+            await self._results.add_result(
+                self._results.timing_fields(started_s)
+            )  # rolled back, so no changes
+        await self._results.add_error(response.error, self._results.timing_fields(started_s))
+
+    async def _execute(
+        self, statements: Sequence[pb.Statement], *, each: bool = False, results: int | None = None
+    ) -> pb.ExecuteResponse:
+        """Send one Execute call.
+
+        ``results`` is how many results depend on it, by default one per statement.
+        """
+        request = _request(statements, self._options, self.connection, each=each)
+        self._results.writes_in_flight = results or len(statements)
+        response: pb.ExecuteResponse = await self._call_creating_database(EXECUTE_PATH, request)
+        self._results.writes_in_flight = 0
+        if not response.HasField("error"):
+            self._results.has_written = True
+        self._results.observe_version(response.version)
+        refused = {error.statement for error in response.refused}
+        for number, result in enumerate(response.results):
+            if number not in refused:
+                self.update_counters(statements[number], result)
+        return response
+
+    async def _add_write_results(self, response: pb.ExecuteResponse, started_s: float) -> None:
+        timing = self._results.timing_fields(started_s)
+        refused = response.refused and {error.statement: error for error in response.refused}
+        for number, result in enumerate(response.results):
+            if refused and number in refused:
+                await self._results.add_error(refused[number], timing)
+            else:
+                await self.add_write_result(result, timing)
+
+    async def add_write_result(self, result: pb.Result, timing: Mapping[str, float]) -> None:
+        """Add the result of a statement that ran on the leader to the response."""
+        if result.packed_rows:
+            writer = await self._results.begin_rows(result.columns)
+            for packed in result.packed_rows:
+                await self._results.write(writer.encode_rows(_unpack_rows(packed)))
+                await asyncio.sleep(0)
+            await self._results.write(writer.encode_end(timing))
+        elif result.columns:  # the statement has RETURNING
+            rows = [[_value(statement) for statement in row.values] for row in result.rows]
+            await self._results.add_rows(result.columns, rows, timing)
+        else:
+            fields: dict[str, Any] = {}
+            if result.last_insert_rowid:
+                fields["last_insert_id"] = result.last_insert_rowid
+            if result.rows_affected:
+                fields["rows_affected"] = result.rows_affected
+            await self._results.add_result({**fields, **timing})
+
+    async def run_mixed_atomically(self, statements: Sequence[pb.Statement]) -> None:
+        """Run a mix of reads and writes in one transaction."""
+        # A user without write permission may run these.
+        if all(sqltext.first_word(statement.sql) in READ_ONLY_KEYWORDS for statement in statements):
+            await self.read_atomically(statements)
+        else:
+            await self.write_atomically(statements)
+
+    async def run_mixed(self, statements: Sequence[pb.Statement]) -> None:
+        """Run statements in order: reads on this member, and writes batched on the leader."""
+        writes: list[pb.Statement] = []
+        for at, statement in enumerate(statements):
+            if at % STATEMENTS_PER_TIME_SLICE == 0:
+                await asyncio.sleep(0)
+            if sqltext.first_word(
+                statement.sql
+            ) in MAYBE_READ_KEYWORDS and not is_change_log_pragma(statement.sql):
+                await self.write_each(writes)
+                writes = []
+                if await self.read_one(statement, may_write=True):
+                    continue
+            writes.append(statement)
+        await self.write_each(writes)
+
+    # --- reading ----------------------------------------------------------------------------
+    async def read_each(self, statements: Sequence[pb.Statement]) -> None:
+        """Run read-only statements one after the other, each on its own snapshot."""
+        for statement in statements:
+            await self.read_one(statement)
+
+    async def read_one(self, statement: pb.Statement, *, may_write: bool = False) -> bool:
+        """Run a query and add its result.
+
+        If the statement turns out to write and ``may_write`` is set, add nothing and return False,
+        so that the caller can run it as a write.
+        """
+        started_s = time.perf_counter()
+        request = self._query(statement)
+        response: pb.QueryResponse = await self._call_creating_database(READ_PATH, request)
+        self._results.observe_version(response.version)
+        if response.unfinished:
+            rows = _RowStream(self._results)
+            try:
+                await self._run(SQL_PATH_PREFIX + "Query", request, rows.write_chunk)
+            except GrpcError as refused:
+                if not rows.has_started:
+                    raise
+                rows.stream_error = strip_error_prefix(refused.text)
+            if rows.error is None:
+                await rows.end(self._results.timing_fields(started_s))
+                return True
+            error = rows.error
+        elif response.HasField("error"):
+            error = response.error
+        else:
+            await self._add_rows(response, started_s)
+            return True
+        return await self._add_read_error(error, started_s, may_write=may_write)
+
+    async def _add_read_error(
+        self, error: pb.StatementError, started_s: float, *, may_write: bool
+    ) -> bool:
+        if error.code & 0xFF == SQLITE_READONLY:
+            if may_write:
+                return False
+            error.message = READ_ONLY_ENDPOINT_MESSAGE
+        await self._results.add_error(error, self._results.timing_fields(started_s))
+        return True
+
+    async def read_atomically(self, statements: Sequence[pb.Statement]) -> None:
+        """Run read-only statements on one snapshot of the database, and add their results."""
+        started_s = time.perf_counter()
+        for response in await self.query_snapshot(statements):
+            await self.add_read_result(response, started_s)
+
+    async def query_snapshot(self, statements: Iterable[pb.Statement]) -> list[pb.QueryResponse]:
+        """Run queries on one snapshot of the database, and return their responses."""
+        if self._options.database == KEYSPACE_DATABASE:  # each query sees its own revision
+            raise GrpcError(Code.INVALID_ARGUMENT, NO_TRANSACTION_MESSAGE)
+        # With `more`, Read waits for slow queries instead of returning early, so all queries go
+        # there.
+        request = self._query(pb.Statement(sql="SELECT 1"))
+        request.more.extend(statements)
+        first: pb.QueryResponse = await self._call_creating_database(READ_PATH, request)
+        self._results.observe_version(first.version)
+        return list(first.more)
+
+    async def add_read_result(self, response: pb.QueryResponse, started_s: float) -> None:
+        """Add the rows or the error of a query to the response."""
+        if response.HasField("error"):
+            await self._add_read_error(response.error, started_s, may_write=False)
+        else:
+            await self._add_rows(response, started_s)
+
+    def _query(self, statement: pb.Statement) -> pb.QueryRequest:
+        options = self._options
+        return pb.QueryRequest(
+            database=options.database,
+            statement=statement,
+            consistency=options.consistency,
+            max_staleness_ms=options.max_staleness_ms,
+            timeout_ms=options.db_timeout_ms,
+            packs_rows=True,
+            connection=self.connection,
+        )
+
+    async def _add_rows(self, response: pb.QueryResponse, started_s: float) -> None:
+        rows = _unpack_rows(response.packed_rows) if response.packed_rows else ()
+        if len(rows) <= ROWS_PER_TIME_SLICE:
+            await self._results.add_rows(
+                response.columns, rows, self._results.timing_fields(started_s)
+            )
+            return
+        stream = _RowStream(self._results)
+        await stream.write_chunk(response)
+        await stream.end(self._results.timing_fields(started_s))
+
+    # --- databases --------------------------------------------------------------------------
+    async def _call_creating_database(self, path: str, request: Any) -> Any:
+        """Call a route. If the database is missing, create it and retry.
+
+        The database is not created for a request that would fail on an empty database.
+        """
+        try:
+            return await self._run(path, request)
+        except GrpcError as refused:
+            require_creatable_database(refused, self._options)
+        if (answer := await self._executor.run(dry_run_on_empty_database, request)) is not None:
+            return answer
+        await create_database(self._run, self._options.database)
+        return await self._run(path, request)
+
+
+def require_creatable_database(refused: GrpcError, options: UrlOptions) -> None:
+    """Re-raise unless the call failed because of a missing database that the request may create."""
+    if not isinstance(refused.__cause__, DatabaseNotFound):
+        raise refused
+    if not options.may_create_database:
+        raise GrpcError(refused.code, NO_DATABASE_MESSAGE) from refused.__cause__
+
+
+async def create_database(run: RouteCaller, name: str) -> bool:
+    """Create a database unless it exists; return whether this call created it. Raises Refused."""
+    try:
+        await run(SQL_PATH_PREFIX + "CreateDatabase", pb.CreateDatabaseRequest(name=name))
+    except GrpcError as refused:
+        if isinstance(refused.__cause__, DatabaseExists):
+            return False
+        if refused.code is Code.PERMISSION_DENIED:
+            raise GrpcError(refused.code, CREATE_DENIED_MESSAGE.format(name)) from refused.__cause__
+        raise
+    return True
+
+
+def _leading_batch(statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
+    """Return the leading statements that can share one call; at least the first."""
+    alone = (
+        number
+        for number, statement in enumerate(statements)
+        if UNBATCHABLE_PATTERN.match(statement.sql)
+    )
+    return statements[: max(1, next(alone, len(statements)))]
+
+
+def dry_run_on_empty_database(
+    request: pb.ExecuteRequest | pb.QueryRequest,
+) -> pb.ExecuteResponse | pb.QueryResponse | None:
+    """Return the error response of an empty database to ``request``, or None. Blocks."""
+    statements: Sequence[pb.Statement]
+    if isinstance(request, pb.QueryRequest):
+        if request.more:  # each query gets its own result
+            return None
+        statements, reads = [request.statement], True
+    else:
+        statements, reads = request.statements, False
+    deadline_s = time.perf_counter() + DRY_RUN_TIMEOUT_S
+    refusal = refusal_by_new(
+        ((statement.sql, values.decode_parameters(statement)) for statement in statements),
+        lambda: time.perf_counter() > deadline_s,
+        values.decode_connection_state(request.connection),
+        read_only=reads,
+    )
+    if refusal is None:
+        return None
+    return (pb.QueryResponse if reads else pb.ExecuteResponse)(error=values.encode_error(refusal))
+
+
+class _RowStream:
+    """Streams the rows of one query into the HTTP response."""
+
+    def __init__(self, results: ResultsWriter) -> None:
+        self.error: pb.StatementError | None = None  # the query failed before any row
+        self.stream_error = ""  # the query failed after some rows, which are now invalid
+        self._results = results
+        self._writer: RowsWriter | None = None
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the start of the result has been written."""
+        return self._writer is not None
+
+    async def write_chunk(self, chunk: pb.QueryResponse) -> None:
+        """Write the rows of one chunk of the query's response."""
+        if self._writer is None:
+            if chunk.HasField("error"):
+                self.error = chunk.error
+                return
+            self._results.observe_version(chunk.version)
+            self._writer = await self._results.begin_rows(chunk.columns)
+        if chunk.packed_rows:
+            rows = _unpack_rows(chunk.packed_rows)
+            for at in range(0, len(rows), ROWS_PER_TIME_SLICE):
+                await self._results.write(
+                    self._writer.encode_rows(rows[at : at + ROWS_PER_TIME_SLICE])
+                )
+                await asyncio.sleep(0)
+        if chunk.HasField("error"):
+            self.stream_error = chunk.error.message
+
+    async def end(self, fields: dict[str, Any]) -> None:
+        """Close the result, adding ``fields`` and any error that interrupted the rows."""
+        assert self._writer is not None
+        broken = {"error": self.stream_error} if self.stream_error else {}
+        await self._results.write(self._writer.encode_end(broken | fields))
+
+
+def _unpack_rows(rows: bytes) -> tuple[tuple[Any, ...], ...]:
+    # Tuples take half the time.
+    decoded: tuple[tuple[Any, ...], ...] = msgpack.unpackb(rows, use_list=False)
+    return decoded
+
+
+def _value(value: pb.Value) -> Any:
+    kind = value.WhichOneof("kind")
+    return None if kind is None else getattr(value, kind)

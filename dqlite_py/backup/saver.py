@@ -1,0 +1,132 @@
+"""Snapshots of the cluster, taken by a running member."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from dqlite_py.backup import s3, snapshot_file
+from dqlite_py.backup.encryption import AgeRecipients
+from dqlite_py.backup.snapshot_file import (
+    DatabaseSource,
+    SnapshotManifest,
+    SnapshotOrigin,
+    SnapshotRefused,
+)
+from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.errors import OutcomeUnknown, RequestRefused
+from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.replica.copy.export import ClusterCopy
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
+from dqlite_py.replica.replica import Replica
+from dqlite_py.system.disk import OsDisk
+
+_MAX_COMPRESSION_THREADS: Final = 1  # compression takes a CPU, and the server needs the others
+_STALL_TIMEOUT_S: Final = 600.0  # without progress; then the copy is released for other snapshots
+
+
+def _write(
+    path: str,
+    origin: SnapshotOrigin,
+    sources: Sequence[DatabaseSource],
+    recipients: AgeRecipients,
+    tick: Callable[[], None],
+) -> SnapshotManifest:
+    """Write a snapshot without taking the space that the log needs, if they share a disk."""
+    if not s3.is_s3_url(path):
+        size_bytes = sum(os.path.getsize(source.path) for source in sources)
+        directory = os.path.dirname(path) or "."
+        try:
+            free_bytes = OsDisk().free_bytes(directory)
+        except OSError as error:
+            raise SnapshotRefused(reason=f"cannot use {directory}: {error.strerror}") from error
+        kept_bytes = SMALLEST_FLOORS.temporary_bytes
+        if free_bytes < size_bytes + kept_bytes:
+            raise SnapshotRefused(
+                reason=f"{directory} has no room: {free_bytes} bytes are free, but a snapshot needs "
+                f"up to {size_bytes} and leaves {kept_bytes >> 20} MiB free"
+            )
+    return snapshot_file.write_snapshot(path, origin, sources, tick, recipients)
+
+
+def database_sources(copy: ClusterCopy) -> list[DatabaseSource]:
+    """Return the database files of a replica's copy, as input for a snapshot."""
+    return [
+        DatabaseSource(
+            record.name, path, record.quota_bytes, record.creation_index, copy.sha256[path]
+        )
+        for record, path in copy.files
+    ]
+
+
+class SnapshotSaver:
+    """Takes snapshots of a replica. Event loop only; threads do the work.
+
+    A snapshot has every write that was acknowledged before it was requested, unless it is marked
+    stale: then the member could not confirm the leader, and the snapshot has its local state.
+    """
+
+    def __init__(self, replica: Replica, product: str) -> None:
+        """``product`` is the version of this program."""
+        self._replica = replica
+        self._product = product
+        self._compressor = BoundedExecutor(_MAX_COMPRESSION_THREADS)
+        # A replica allows two copies at a time. This lock leaves one of them for clients.
+        self._saving = asyncio.Lock()
+
+    async def confirm_up_to_date(self) -> bool:
+        """Wait until every acknowledged write is applied here; False if there is no quorum."""
+        try:
+            await self._replica.read_barrier()
+        except (OutcomeUnknown, RequestRefused):
+            return False
+        return True
+
+    async def stream_snapshot(self) -> AsyncGenerator[bytes, None]:
+        """Yield the bytes of a snapshot at the caller's pace.
+
+        Close the iterator if it is not exhausted. Raises the errors of ``Replica.copy_all``.
+        """
+        # A stale snapshot is better than none: a backup matters most without a quorum.
+        async with self._copied(stale=not await self.confirm_up_to_date()) as (origin, sources):
+            chunks = snapshot_file.snapshot_chunks(origin, sources)
+            while (chunk := await self._compressor.run(next, chunks, None)) is not None:
+                yield chunk
+
+    async def save(
+        self, path: str, trigger: str, recipients: AgeRecipients, *, stale: bool
+    ) -> SnapshotManifest:
+        """Write a snapshot to ``path``. Pass ``stale`` if ``confirm_up_to_date`` returned False.
+
+        Raises the errors of ``Replica.copy_all`` and ``snapshot_file.write_snapshot``.
+        """
+        async with self._saving, self._copied(stale=stale, trigger=trigger) as (origin, sources):
+            return await run_in_backup_thread(
+                partial(_write, path, origin, sources, recipients), _STALL_TIMEOUT_S
+            )
+
+    @asynccontextmanager
+    async def _copied(
+        self, *, stale: bool, trigger: str = ""
+    ) -> AsyncIterator[tuple[SnapshotOrigin, list[DatabaseSource]]]:
+        now = self._replica.cluster_time()  # the index is chosen now; copying may take long
+        copy = await self._replica.copy_all()
+        try:
+            parent_id, branch_index = self._replica.branch_origin
+            log_position = copy.index, copy.term, now.unix_s, copy.partial_transaction_index
+            origin = replace(
+                SnapshotOrigin(self._product, self._replica.cluster_id, *log_position),
+                stale=stale,
+                trigger=trigger,
+                parent_cluster_id=parent_id,
+                branch_index=branch_index,
+                has_reliable_time=now.is_reliable,
+            )
+            yield origin, database_sources(copy)
+        finally:
+            copy.close()

@@ -1,0 +1,64 @@
+"""The names of snapshot files in a destination."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+from urllib.parse import quote
+
+from dqlite_py.backup import encryption, storage
+from dqlite_py.backup.snapshot_file import SNAPSHOT_SUFFIX
+from dqlite_py.records import dataclass
+
+SCHEDULED_PREFIX: Final = "scheduled"
+BASE_PREFIX: Final = (
+    "base"  # for a snapshot that a server saved because archived changes had no base
+)
+_NAME: Final = re.compile(r"(?P<series>.+)-(?P<time>[0-9]{1,11})\.zip(?:\.age)?")
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotName:
+    """A file in a destination, with the fields that are encoded in its snapshot name."""
+
+    path: str
+    series: str  # its purpose and the member that saved it
+    unix_s: int
+    size_bytes: int
+
+    @property
+    def name(self) -> str:
+        """The file name without its directory."""
+        return os.path.basename(self.path)
+
+
+def series_prefix(name: str, node: str) -> str:
+    """Return the prefix that the snapshots of one purpose and one member share."""
+    return f"{quote(name, safe='')}-{quote(node, safe='')}"
+
+
+def format_file_name(series: str, unix_s: float, *, encrypted: bool = False) -> str:
+    """Return the name of a snapshot, in k3s's form NAME-NODE-UNIXTIME."""
+    return (
+        f"{series}-{int(unix_s)}{SNAPSHOT_SUFFIX}{encryption.ENCRYPTED_SUFFIX if encrypted else ''}"
+    )
+
+
+def parse_name(location: str, name: str, size_bytes: int = 0) -> SnapshotName | None:
+    """Return the snapshot that has this file name, or None for any other file."""
+    match = _NAME.fullmatch(name)
+    if match is None:
+        return None
+    return SnapshotName(
+        os.path.join(location, name), match["series"], int(match["time"]), size_bytes
+    )
+
+
+def list_snapshots(location: str) -> list[SnapshotName]:
+    """Return the snapshots in a destination by their names alone, the newest first.
+
+    A missing directory has none. Raises SnapshotRefused if the destination cannot be listed.
+    """
+    parsed = (parse_name(location, name, size) for name, size in storage.list_files(location))
+    return sorted(filter(None, parsed), key=lambda found: (-found.unix_s, found.name))

@@ -1,0 +1,113 @@
+"""Reading of one timeline's archived entries, with fallback for unusable files."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from typing import Final
+
+from dqlite_py.backup import segments
+from dqlite_py.backup.encryption import AgeIdentities
+from dqlite_py.backup.inventory import ListedSnapshot, Timeline
+from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment
+from dqlite_py.backup.snapshot_file import SnapshotRefused
+
+# A bucket's latency would dominate the time for many small segments, so some are read ahead.
+_READ_AHEAD_FILES: Final = 8
+_READ_AHEAD_BYTES: Final = 16 << 20
+
+
+class TimelineReader:
+    """Reads the segments of one timeline. All methods block.
+
+    An unreadable file is removed from ``timeline``, and its error is added to ``failures``.
+    """
+
+    def __init__(
+        self,
+        location: str,
+        timeline: Timeline,
+        identities: AgeIdentities,
+        warn: Callable[[str], None],
+    ) -> None:
+        self.location = location
+        self.identities = identities
+        self.timeline = Timeline(timeline.cluster_id, timeline.snapshots[:], timeline.segments[:])
+        self.failures: list[SnapshotRefused] = []
+        self.verified_segments: set[str] = (
+            set()
+        )  # names of the segments that were read without a failure
+        self._warn = warn
+
+    def discard(self, file: ArchiveSegment | ListedSnapshot, error: SnapshotRefused) -> None:
+        """Remove an unusable file from the timeline, and warn about it."""
+        if isinstance(file, ArchiveSegment):
+            self.timeline.segments.remove(file)
+        else:
+            self.timeline.snapshots.remove(file)
+        self.failures.append(error)
+        self._warn(error.reason)
+
+    def read_segment(self, segment: ArchiveSegment) -> list[ArchivedEntry] | None:
+        """Return the entries of one segment; None if it had to be discarded."""
+        if segment.first_index > segment.last_index:
+            return []  # its name has all information, and its writer may have replaced it
+        try:
+            return segments.read_segment(self.location, segment, self.identities)
+        except SnapshotRefused as error:
+            self.discard(segment, error)
+            return None
+
+    def read_changes(self, first: int, last: int) -> Generator[ArchivedEntry, None, None]:
+        """Yield the entries from ``first`` to ``last``, and end early at a gap."""
+        while first <= last and (wanted := _cover(self.timeline.segments, first, last)):
+            with closing(self._read_ahead(wanted)) as results:
+                for segment, result in results:
+                    try:
+                        changes = result.result()
+                    except SnapshotRefused as error:  # another member may have a copy
+                        self.discard(segment, error)
+                        break
+                    self.verified_segments.add(segment.name)
+                    yield from changes[first - segment.first_index : last + 1 - segment.first_index]
+                    first = segment.last_index + 1
+                    del changes, result  # before the next segment is loaded
+
+    def _read_ahead(
+        self, wanted: Sequence[ArchiveSegment]
+    ) -> Generator[tuple[ArchiveSegment, Future[list[ArchivedEntry]]], None, None]:
+        pending: deque[tuple[ArchiveSegment, Future[list[ArchivedEntry]]]] = deque()
+        with ThreadPoolExecutor(_READ_AHEAD_FILES) as pool:
+            for segment in wanted:
+                while pending and (
+                    len(pending) >= _READ_AHEAD_FILES
+                    or segment.size_bytes + sum(s.size_bytes for s, _ in pending)
+                    > _READ_AHEAD_BYTES
+                ):
+                    yield pending.popleft()
+                arguments = self.location, segment, self.identities
+                pending.append((segment, pool.submit(segments.read_segment, *arguments)))
+            while pending:
+                yield pending.popleft()
+
+
+def _cover(available: Sequence[ArchiveSegment], first: int, last: int) -> list[ArchiveSegment]:
+    """Return as few segments as possible that hold the entries from ``first`` on, up to a gap."""
+    chosen: list[ArchiveSegment] = []
+    remaining: Iterator[ArchiveSegment] = iter(available)
+    candidate = next(remaining, None)
+    while first <= last:
+        best = None
+        while candidate is not None and candidate.first_index <= first:
+            if candidate.last_index >= first and (
+                best is None or candidate.last_index > best.last_index
+            ):
+                best = candidate
+            candidate = next(remaining, None)
+        if best is None:
+            break
+        chosen.append(best)
+        first = best.last_index + 1
+    return chosen

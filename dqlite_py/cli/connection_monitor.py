@@ -1,0 +1,124 @@
+"""Feedback while the SQL driver retries unreachable servers, and an early end if that is futile."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+import click
+
+from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, diagnose_connection
+from dqlite_py.cli.endpoints import CallRefused, ServerTarget
+from dqlite_py.cli.rpc import ServerCallFailed
+from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
+from dqlite_py.client.failover import FailoverClient
+
+NOTICE_DELAY_S: Final = 1.0  # before "still trying" is printed
+PROBE_INTERVAL_S: Final = 0.2
+GIVE_UP_AFTER_S: Final = 3.0  # if no address can be reached
+RESTART_GRACE_S: Final = 6.0  # for servers that have responded before
+
+
+@contextmanager
+def monitor_first_connection(
+    targets: Sequence[ServerTarget], give_up: Callable[[], None]
+) -> Iterator[None]:
+    """Print a notice while the driver looks for a server, and abort if none can be reached.
+
+    The driver keeps retrying, because a server may be starting or electing a leader. If probes show
+    that no target can respond, ``give_up`` is called on another thread and must make the driver's
+    call fail. The block then raises CallRefused with a diagnosis for each of ``targets``.
+    """
+    finished, began_s = threading.Event(), time.monotonic()
+    obstacles: list[ServerCallFailed] = []
+
+    def monitor() -> None:
+        if finished.wait(NOTICE_DELAY_S):
+            return
+        _print_waiting(targets)
+        while not finished.wait(PROBE_INTERVAL_S):
+            diagnoses = [(target, diagnose_connection(target)) for target in targets]
+            if not all(one.cause for _, one in diagnoses):
+                return  # a server is up; give it time for an election
+            is_silent = any(one.cause == NO_RESPONSE_TEXT for _, one in diagnoses)  # it may be busy
+            in_vain = all(one.is_permanent for _, one in diagnoses)
+            if in_vain or time.monotonic() - began_s > GIVE_UP_AFTER_S * (1 + is_silent):
+                obstacles.extend(
+                    ServerCallFailed(to, one.cause, one.remedy) for to, one in diagnoses
+                )
+                give_up()
+                return
+
+    threading.Thread(target=monitor, daemon=True).start()
+    try:
+        yield
+    except Exception:
+        if obstacles:
+            raise CallRefused("; ".join(one.format_message() for one in obstacles)) from None
+        raise
+    finally:
+        finished.set()
+
+
+@contextmanager
+def monitor_connection_loss(
+    targets: Sequence[ServerTarget], current_servers: Callable[[], FailoverClient | None]
+) -> Iterator[None]:
+    """Print a notice if servers become unreachable during a request, and abort if they stay so.
+
+    ``current_servers`` returns the driver's server list. A request to a live server may take any
+    time. If no target is reachable for ``RESTART_GRACE_S``, the driver is interrupted. The block
+    then raises CallRefused with a diagnosis for each of ``targets``, and says whether a write may
+    have happened.
+    """
+    finished = threading.Event()
+    obstacles: list[ServerCallFailed] = []
+
+    def monitor() -> None:
+        has_printed = is_lost = False
+        lost_s, seen, pause_s = 0.0, None, PROBE_INTERVAL_S
+        while not finished.wait(pause_s):
+            servers, now_s, pause_s = current_servers(), time.monotonic(), PROBE_INTERVAL_S
+            since_s = None if servers is None else servers.call_started_s
+            if servers is None or since_s is None:
+                is_lost = False  # no request is in progress
+                continue
+            works = since_s == seen and not servers.retry_reason
+            if not is_lost:
+                if works or now_s - since_s < NOTICE_DELAY_S:
+                    continue
+                lost_s = now_s
+            seen, pause_s = since_s, NOTICE_DELAY_S
+            diagnoses = [(target, diagnose_connection(target)) for target in targets]
+            is_lost = all(one.cause for _, one in diagnoses)
+            if not has_printed and (is_lost or servers.retry_reason):
+                has_printed = True
+                _print_waiting(targets)
+            if any(one.cause == NO_RESPONSE_TEXT for _, one in diagnoses):
+                lost_s = now_s  # it may only be busy
+            if is_lost and now_s - lost_s > RESTART_GRACE_S:
+                obstacles[:] = [
+                    ServerCallFailed(to, one.cause, one.remedy) for to, one in diagnoses
+                ]
+                servers.interrupt()
+
+    threading.Thread(target=monitor, daemon=True).start()
+    try:
+        yield
+    except Error as error:
+        if not obstacles:
+            raise
+        reason = "; ".join(one.format_message() for one in obstacles)
+        if isinstance(error, OutcomeUnknown | TransactionLost):
+            reason = f"{str(error).partition(':')[0]}: {reason}"
+        raise CallRefused(reason) from None
+    finally:
+        finished.set()
+
+
+def _print_waiting(targets: Sequence[ServerTarget]) -> None:
+    names = ", ".join(map(str, targets))
+    click.echo(f"dqlite-py: no answer from {names} yet, still trying", err=True)

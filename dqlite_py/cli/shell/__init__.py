@@ -1,0 +1,1 @@
+"""The ``dqlite-py sql`` command: an interactive shell and script runner for SQL."""

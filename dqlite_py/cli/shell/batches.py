@@ -1,0 +1,88 @@
+"""Batching of consecutive writes in the shell's input, with the line number of any error.
+
+A statement by itself costs a round trip to the leader, and a dump has one for each row.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from dqlite_py import sqltext
+from dqlite_py.cli.shell.splitter import SingleStatement
+from dqlite_py.client import Connection
+from dqlite_py.client.rows import DML_VERBS
+from dqlite_py.client.scripts import MAX_BATCH_STATEMENTS, execute_dml
+
+MAX_BATCH_CHARACTERS: Final = 128 << 10
+_RETURNING: Final = re.compile("returning", re.IGNORECASE)
+
+
+class WriteBatch:
+    """Consecutive statements that change rows and return none."""
+
+    def __init__(self) -> None:
+        self.line_numbers: list[int] = []
+        self.statements: list[str] = []
+        self._started: list[str] = []
+
+    def run_first(self, run: Callable[[str], None]) -> None:
+        """Run the first statement with ``run``, and remove it from the batch."""
+        self._started = self.statements[:1]
+        run(self.statements[0])
+        del self.line_numbers[0], self.statements[0], self._started[0]
+
+    def run(self, connection: Connection) -> None:
+        """Run the statements with the effect of running each by itself, until one fails."""
+        connection.set_trace_callback(self._started.append)
+        try:
+            connection.run(execute_dml(connection.session, self.statements))
+        finally:
+            connection.set_trace_callback(None)
+
+    @property
+    def error_location(self) -> str:
+        """The line at which ``run`` failed, or all lines if a shared request failed as a whole."""
+        if self._started:
+            return f"line {self.line_numbers[len(self._started) - 1]}"
+        return f"lines {self.line_numbers[0]} to {self.line_numbers[-1]}"
+
+
+def format_error_location(number: int, work: str | WriteBatch) -> str:
+    """Return the line or lines at which an item of ``batch_writes`` failed, for a message."""
+    return work.error_location if isinstance(work, WriteBatch) else f"line {number}"
+
+
+def batch_writes(texts: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str | WriteBatch]]:
+    """Yield the numbered ``texts``, with consecutive writes grouped into batches."""
+    batch, characters = WriteBatch(), 0
+    for number, text in texts:
+        joins = _only_writes(text)
+        characters += len(text)
+        if (
+            not joins
+            or characters > MAX_BATCH_CHARACTERS
+            or len(batch.statements) == MAX_BATCH_STATEMENTS
+        ):
+            yield from _finished(batch)
+            batch, characters = WriteBatch(), len(text) if joins else 0
+        if joins:
+            batch.line_numbers.append(number)
+            batch.statements.append(text)
+        else:
+            yield number, text
+    yield from _finished(batch)
+
+
+def _finished(batch: WriteBatch) -> Iterator[tuple[int, str | WriteBatch]]:
+    if batch.statements:
+        yield batch.line_numbers[0], batch if len(batch.statements) > 1 else batch.statements[0]
+
+
+def _only_writes(text: str) -> bool:
+    if not isinstance(text, SingleStatement) or sqltext.statement_verb(text) not in DML_VERBS:
+        return False
+    return not (
+        _RETURNING.search(text) and any(map(_RETURNING.fullmatch, sqltext.token_texts(text)))
+    )

@@ -1,0 +1,161 @@
+"""Output formats for query results. They stream lines, so a result need not fit in memory.
+
+``OUTPUT_MODES`` are the values of ``--mode``. ``SQLITE3_MODES`` match sqlite3's flags, whose output
+other programs parse: no heading unless requested, and values unchanged.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple
+
+from dqlite_py.cli.output import display_width, format_line
+from dqlite_py.cli.shell.csv_import import escape_formula
+from dqlite_py.system.escaping import printable
+
+ResultRow = tuple[Any, ...]
+
+# Column widths come from the first rows, so a later row may be misaligned.
+WIDTH_SAMPLE_ROWS: Final = 500
+MAX_CELL_CHARACTERS: Final = 200
+UNQUOTED_CSV_PATTERN: Final = re.compile(
+    r"""[^\x00-\x20"',\x7f-\U0010ffff]+"""
+)  # in sqlite3's -csv
+
+
+def format_value(value: Any) -> str:
+    """Return a value as text: a blob as an SQL literal, and NULL as the empty string."""
+    if value is None:
+        return ""
+    return f"X'{value.hex()}'" if isinstance(value, bytes) else str(value)
+
+
+def format_table(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -> Iterator[str]:
+    """Yield an aligned table with one line per row. Long values are truncated."""
+    first = [[_cell(value) for value in row] for row in islice(rows, WIDTH_SAMPLE_ROWS)]
+    names = [_cell(name) for name in names]
+    widths = [max(map(display_width, column)) for column in zip(names, *first, strict=True)]
+    if heading:
+        yield format_line(names, widths)
+        yield "  ".join("-" * width for width in widths)
+    for cells in chain(first, ([_cell(value) for value in row] for row in rows)):
+        yield format_line(cells, widths)
+
+
+def format_markdown(
+    names: Sequence[str], rows: Iterator[ResultRow], _heading: bool
+) -> Iterator[str]:
+    """Yield a Markdown table, which always has a heading."""
+    yield _markdown_row(names)
+    yield _markdown_row(["---"] * len(names))
+    for row in rows:
+        yield _markdown_row([format_value(value) for value in row])
+
+
+def format_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -> Iterator[str]:
+    """Yield comma-separated values. Source: RFC 4180.
+
+    A column name or text that begins like a formula is escaped, so that no spreadsheet runs it.
+    """
+    texts = (
+        [escape_formula(one) if isinstance(one, str) else format_value(one) for one in row]
+        for row in rows
+    )
+    for cells in chain([list(map(escape_formula, names))] if heading else (), texts):
+        line = io.StringIO()
+        # Older Pythons quote a line break only if it is part of the line terminator.
+        csv.writer(line, lineterminator="\r\n").writerow(cells)
+        yield line.getvalue().removesuffix("\r\n")
+
+
+def format_sqlite3_csv(
+    names: Sequence[str], rows: Iterator[ResultRow], heading: bool
+) -> Iterator[str]:
+    """Yield comma-separated values with unchanged texts, quoted as sqlite3 quotes them.
+
+    A column name that begins like a formula is escaped.
+    """
+    for cells in chain([tuple(map(escape_formula, names))] if heading else (), rows):
+        yield ",".join("" if one is None else _in_quotes(format_value(one)) for one in cells)
+
+
+def _in_quotes(text: str) -> str:
+    doubled = text.replace('"', '""')
+    return text if UNQUOTED_CSV_PATTERN.fullmatch(text) else f'"{doubled}"'
+
+
+def format_json(names: Sequence[str], rows: Iterator[ResultRow], _heading: bool) -> Iterator[str]:
+    """Yield a JSON array with one object per line."""
+    before = "["
+    for row in rows:
+        values = (format_value(value) if isinstance(value, bytes) else value for value in row)
+        yield f"{before}{_object(dict(zip(names, values, strict=True)))}"
+        before = ","
+    yield "]" if before == "," else "[]"
+
+
+def _object(values: dict[str, Any]) -> str:
+    try:
+        return json.dumps(values, ensure_ascii=False, allow_nan=False)
+    except ValueError:  # JSON has no infinity, so write a number that overflows to it
+        pairs = (json.dumps({name: one}, ensure_ascii=False) for name, one in values.items())
+        return f"{{{', '.join(re.sub('Infinity$', '9e999', pair[1:-1]) for pair in pairs)}}}"
+
+
+def format_name_value_lines(
+    names: Sequence[str], rows: Iterator[ResultRow], _heading: bool
+) -> Iterator[str]:
+    """Yield a line for each value, ``name = value``, and an empty one between rows."""
+    width = max(map(display_width, names))
+    for number, row in enumerate(rows):
+        if number:
+            yield ""
+        for name, value in zip(names, row, strict=True):
+            yield f"{' ' * (width - display_width(name))}{name} = {format_value(value)}"
+
+
+def format_pipe_separated(
+    names: Sequence[str], rows: Iterator[ResultRow], heading: bool
+) -> Iterator[str]:
+    """Yield one line per row, with the values separated by ``|``."""
+    for cells in chain([names] if heading else (), rows):
+        yield "|".join(map(format_value, cells))
+
+
+class OutputStyle(NamedTuple):
+    """An output format for query results, and whether it prints column names."""
+
+    format_rows: Callable[[Sequence[str], Iterator[ResultRow], bool], Iterable[str]]
+    show_heading: bool = True  # the default; ``.headers`` overrides it
+
+
+OUTPUT_MODES: Final = {
+    "table": OutputStyle(format_table),
+    "csv": OutputStyle(format_csv),
+    "json": OutputStyle(format_json),
+    "markdown": OutputStyle(format_markdown),
+    "line": OutputStyle(format_name_value_lines),
+    "column": OutputStyle(format_table),
+    "list": OutputStyle(format_pipe_separated, show_heading=False),
+}
+SQLITE3_MODES: Final = OUTPUT_MODES | {
+    "csv": OutputStyle(format_sqlite3_csv, show_heading=False),
+    "column": OutputStyle(format_table, show_heading=False),
+}
+
+
+def _cell(value: Any) -> str:
+    text = "NULL" if value is None else format_value(value)
+    if len(text) > MAX_CELL_CHARACTERS:
+        text = text[: MAX_CELL_CHARACTERS - 1] + "…"
+    return printable(text)
+
+
+def _markdown_row(cells: Sequence[str]) -> str:
+    safe = (cell.replace("|", "\\|").replace("\n", "<br>") for cell in cells)
+    return f"| {' | '.join(safe)} |"

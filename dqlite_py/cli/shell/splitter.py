@@ -1,0 +1,129 @@
+"""Splitting of the shell's input into dot commands and statements, in linear time."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from dqlite_py import sqltext
+from dqlite_py.client.session_state import CONNECTION_PRAGMAS
+from dqlite_py.sqltext import is_pragma_on, parse_pragma
+
+TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
+
+
+def first_transaction(text: str) -> list[str]:
+    """Return the statements of a script's first transaction, for a dry run.
+
+    Returns none if the script enables a pragma that changes how statements behave, because the dry
+    run could then reject valid SQL.
+    """
+    parts = [part for part in sqltext.split_statements(text) if sqltext.statement_verb(part)]
+    pragmas = [parse_pragma(part) for part in parts if sqltext.statement_verb(part) == "PRAGMA"]
+    if any(name in CONNECTION_PRAGMAS and is_pragma_on(value or "") for name, value in pragmas):
+        return []
+    parts = [part for part in parts if sqltext.statement_verb(part) != "PRAGMA"]
+    verbs = [sqltext.statement_verb(part) for part in parts]
+    ends = (number for number, verb in enumerate(verbs) if number and verb in TRANSACTION_VERBS)
+    if verbs and verbs[0] in TRANSACTION_VERBS:
+        return parts[1 : next(ends, len(parts))]
+    return parts if next(ends, 0) == 0 else parts[:1]
+
+
+def leading_statements(texts: Iterable[tuple[int, str]], characters: int) -> str:
+    """Return the first statements of a script, until they total at least ``characters``."""
+    taken = []
+    for _, text in texts:
+        taken.append(text)
+        characters -= len(text)
+        if characters <= 0:
+            break
+    return "".join(taken)
+
+
+INPUT_PAUSE: Final = ""
+"""Takes the place of a line when input stalls, so that buffered statements run immediately."""
+
+CLOSING_DELIMITERS: Final = {"/": "*/", "'": "'", '"': '"', "`": "`", "[": "]"}
+_SPACE: Final = re.compile(r"\s*+\Z")
+
+
+class SingleStatement(str):
+    """Text that is exactly one SQL statement, and never a dot command."""
+
+
+def split_input(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+    """Yield each command, statement and INPUT_PAUSE with the number of its first line."""
+    splitter, number = _Splitter(), 0
+    for line in lines:
+        number += line != INPUT_PAUSE
+        if line == INPUT_PAUSE or (splitter.is_idle and line.lstrip().startswith(".")):
+            yield number, line
+        else:
+            yield from splitter.feed(number, line)
+    yield from splitter.take()
+
+
+class _Splitter:
+    """Finds the ends of statements as sqlite3_complete() does, and scans each line only once."""
+
+    def __init__(self) -> None:
+        self._first_line = 0
+        self._closer = ""  # of the string, name or comment in which the last line ended
+        self._parts: list[str] = []  # the text since the last semicolon
+        self._trigger: list[str] = []  # the text before it, if that is an unfinished trigger
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self._parts or self._trigger)
+
+    def feed(self, number: int, line: str) -> Iterator[tuple[int, str]]:
+        """Yield the statements that end in ``line``."""
+        start = 0
+        for end in self._semicolons(line):
+            self._add(number, line[start : len(line) if _SPACE.match(line, end) else end])
+            start += len(self._parts[-1])
+            part, self._parts = "".join(self._parts), []
+            ends = (
+                sqltext.TRIGGER_END.match(part)
+                if self._trigger
+                else not sqltext.CREATE_TRIGGER.match(part)
+            )
+            self._trigger.append(part)
+            if ends:
+                yield from self.take()
+        rest = line[start:]
+        if not self.is_idle or self._closer or not sqltext.is_empty(rest):
+            self._add(number, rest)
+
+    def take(self) -> Iterator[tuple[int, str]]:
+        """Yield the pending text, unless it has only comments, and begin the next statement."""
+        text = "".join(self._trigger + self._parts)
+        self._parts, self._trigger = [], []
+        if not sqltext.is_empty(text.rstrip()):
+            yield self._first_line, SingleStatement(text)
+
+    def _add(self, number: int, text: str) -> None:
+        if self.is_idle:
+            self._first_line = number
+        self._parts.append(text)
+
+    def _semicolons(self, line: str) -> Iterator[int]:
+        """Yield the offset after each semicolon outside of strings, names and comments."""
+        at = 0
+        while True:
+            if self._closer:  # a doubled quote closes the string, and opens the next one
+                end = line.find(self._closer, at)
+                if end < 0:
+                    return
+                at, self._closer = end + len(self._closer), ""
+            plain = sqltext.BEFORE_SEMICOLON.match(line, at)
+            assert plain is not None, "the pattern matches the empty string"
+            at = plain.end()
+            if at == len(line):
+                return
+            self._closer = CLOSING_DELIMITERS.get(line[at], "")
+            at += len(self._closer) or 1
+            if not self._closer:
+                yield at

@@ -1,0 +1,248 @@
+"""The state of the SQL shell, and the execution and printing of statements."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Final
+
+import click
+
+from dqlite_py import sqltext
+from dqlite_py.cli.connection_monitor import monitor_connection_loss, monitor_first_connection
+from dqlite_py.cli.endpoints import ServerTarget
+from dqlite_py.cli.shell.batches import WriteBatch
+from dqlite_py.cli.shell.formats import OutputStyle, ResultRow
+from dqlite_py.cli.shell.splitter import SingleStatement, first_transaction
+from dqlite_py.client import Connection, Cursor, Error, OperationalError, admin
+from dqlite_py.client.exceptions import is_no_such_database
+from dqlite_py.client.failover import FailoverClient
+from dqlite_py.client.session import open_session
+from dqlite_py.client.settings import Consistency, Settings
+from dqlite_py.client.transport import Transport, run_blocking
+from dqlite_py.system.escaping import escape_controls
+
+KEYSPACE_DATABASE: Final = "etcd"
+STATEMENT_TIMEOUT_S = 900.0  # per statement, including replication, once a server has responded
+MAX_LINES_PER_WRITE: Final = 256  # per write to standard output
+OUTPUT_FLUSH_INTERVAL_S: Final = 0.05
+DRY_RUN_TIMEOUT_S: Final = 0.5  # for the dry run before a database is created
+
+
+def _join_lines(lines: Iterator[str]) -> Iterator[str]:
+    """Join lines that arrive quickly into chunks, because every write is flushed."""
+    chunk, written_s = [], -math.inf
+    for line in lines:
+        chunk.append(line)
+        now_s = time.monotonic()
+        if now_s - written_s > OUTPUT_FLUSH_INTERVAL_S or len(chunk) == MAX_LINES_PER_WRITE:
+            yield "\n".join(chunk)
+            chunk, written_s = [], now_s
+    if chunk:
+        yield "\n".join(chunk)
+
+
+class ShellQuit(Exception):
+    """The user has quit the shell."""
+
+
+class ScriptAborted(click.ClickException):
+    """A statement or command of a script failed, so the rest of the script is not run."""
+
+
+class SqlShell:
+    """The state of the SQL shell: the open database in autocommit mode, and the output settings.
+
+    If ``interactive``, results go through a pager and long operations show their progress. With
+    ``--create``, the database is created only when it is first needed, or by
+    ``create_pending_database``, so a rejected command leaves no empty database behind.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        targets: Sequence[ServerTarget],
+        style: OutputStyle,
+        *,
+        interactive: bool,
+    ) -> None:
+        self.style = style
+        self.interactive = interactive
+        self.shows_timing = False
+        self.consistency = settings.consistency
+        self._settings = settings.with_changes(create=False)
+        self._targets = targets
+        self._connection: Connection | None = None
+        self._servers: FailoverClient | None = None
+        self._pending_database = ""  # the name of the database that --create has yet to create
+        if settings.database:
+            try:
+                self.open(settings.database)
+            except OperationalError as error:
+                if not (settings.create and is_no_such_database(error)):
+                    raise
+                self._pending_database = settings.database
+
+    def _dial(self, address: str) -> Transport:
+        return next(one for one in self._targets if str(one) == address).driver_transport()
+
+    @property
+    def database(self) -> str:
+        """The name of the open database; empty if there is none."""
+        if self._connection is None:
+            return self._pending_database
+        return self._connection.session.settings.database
+
+    @property
+    def has_pending_database(self) -> bool:
+        """Whether ``--create`` has yet to create the database."""
+        return bool(self._pending_database)
+
+    @property
+    def connection(self) -> Connection:
+        """The connection to the open database. Raises UsageError if no database is open."""
+        self.create_pending_database()
+        if self._connection is None:
+            raise click.UsageError("no database is open: .databases lists them, .open NAME opens")
+        return self._connection
+
+    @property
+    def servers(self) -> FailoverClient:
+        """The driver's access to the cluster, which works even if no database is open."""
+        self.create_pending_database()
+        if self._connection is not None:
+            return self._connection.session.servers
+        if self._servers is None:
+            servers = open_session(self._settings, self._dial).servers
+            with monitor_first_connection(self._targets, servers.interrupt):
+                run_blocking(admin.list_databases(servers))
+            self._servers = servers
+        return self._servers
+
+    def create_pending_database(self) -> None:
+        """Create and open the database of ``--create``, if pending. Raises ScriptAborted."""
+        database, self._pending_database = self._pending_database, ""
+        if database:
+            try:
+                self.open(database, create=True)
+            except Error as error:
+                raise ScriptAborted(str(error)) from None
+
+    def dry_run_if_pending(self, text: str) -> None:
+        """Raise OperationalError if the first transaction of ``text`` would fail on a new database.
+
+        This dry run avoids creating a database for statements that then fail. The statements count
+        as one transaction unless they begin or end transactions themselves.
+        """
+        first = first_transaction(text) if self._pending_database else []
+        if first:
+            from dqlite_py.sqlite.user.dry_run import (
+                dry_run_on_empty_database,  # imported lazily: loads SQLite
+            )
+
+            deadline_s = time.monotonic() + DRY_RUN_TIMEOUT_S
+            checked = ((one, ()) for one in first)
+            if refusal := dry_run_on_empty_database(checked, lambda: time.monotonic() > deadline_s):
+                raise OperationalError(refusal.message)
+
+    def open(self, database: str, *, create: bool = False) -> None:
+        """Close the open database and open ``database``. Raises the driver's errors."""
+        self.create_pending_database()
+        settings = self._settings.with_changes(database=database, autocommit=True, create=create)
+        first = Connection(open_session(settings, self._dial))
+        try:
+            with monitor_first_connection(self._targets, first.session.servers.interrupt):
+                first.run(first.session.connect())
+        finally:
+            first.close()
+        self.close()
+        patient = settings.with_changes(timeout_s=STATEMENT_TIMEOUT_S, create=False)
+        self._connection = Connection(open_session(patient, self._dial))
+
+    def close(self) -> None:
+        """Close the open database, which rolls back any open transaction."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+        if self._servers is not None:
+            run_blocking(self._servers.close())
+            self._servers = None
+
+    def set_consistency(self, text: str) -> None:
+        """Set the consistency level for subsequent reads. Raises InterfaceError."""
+        self.consistency = str(Consistency.parse(text))
+
+    def run_statement(self, sql: str) -> None:
+        """Run one statement and print its result. Raises the driver's errors."""
+        began_s = time.monotonic()
+        self.dry_run_if_pending(sql)
+        with self.connection.execute(sql, consistency=self.consistency) as cursor:
+            if cursor.description is not None:
+                self.print_cursor(cursor)
+            elif self.interactive and cursor.rowcount >= 0:
+                click.echo(f"{cursor.rowcount} row{'s' * (cursor.rowcount != 1)} changed", err=True)
+        if self.shows_timing:
+            click.echo(f"{time.monotonic() - began_s:.3f} s", err=True)
+
+    def print_cursor(self, cursor: Cursor) -> None:
+        """Print the rows of a cursor in the current output mode."""
+        self.print_result([column[0] for column in cursor.description or ()], iter(cursor))
+
+    def print_result(self, names: Sequence[str], rows: Iterator[ResultRow]) -> None:
+        """Print rows under the given column names in the current output mode."""
+        self.print_lines(iter(self.style.format_rows(names, rows, self.style.show_heading)))
+
+    def print_lines(self, lines: Iterator[str]) -> None:
+        """Print lines as they arrive, through the pager if the shell is interactive.
+
+        A terminal gets control characters as escapes. A pipe or a file gets the exact text.
+        """
+        if sys.stdout.isatty():
+            lines = map(escape_controls, lines)
+        if not self.interactive:
+            for lot in _join_lines(lines):
+                click.echo(lot, color=True)  # otherwise click deletes what looks like a colour
+            return
+        # With these options, less exits by itself if everything fits on the screen.
+        os.environ.setdefault("LESS", "-FRSX")
+        click.echo_via_pager(f"{line}\n" for line in lines)
+
+    def monitor_servers(self) -> AbstractContextManager[None]:
+        """Return a context that reports lost servers; see ``monitor_connection_loss``."""
+
+        def current_servers() -> FailoverClient | None:
+            connection = self._connection
+            return self._servers if connection is None else connection.session.servers
+
+        return monitor_connection_loss(self._targets, current_servers)
+
+    def run_input(self, text: str | WriteBatch, command: Callable[[SqlShell, str], Any]) -> None:
+        """Run one unit of input: a dot command, a batch, or a sequence of statements."""
+        with self.monitor_servers():
+            if isinstance(text, WriteBatch):
+                self._run_batch(text)
+            else:
+                self._run_text(text, command)
+
+    def _run_batch(self, batch: WriteBatch) -> None:
+        began_s = time.monotonic()
+        if self.has_pending_database:  # the first statement decides whether the database is created
+            batch.run_first(self.run_statement)
+        batch.run(self.connection)
+        if self.shows_timing:
+            click.echo(f"{time.monotonic() - began_s:.3f} s", err=True)
+
+    def _run_text(self, text: str, command: Callable[[SqlShell, str], Any]) -> None:
+        if isinstance(text, SingleStatement):
+            self.run_statement(text)
+            return
+        if text.lstrip().startswith("."):
+            command(self, text.strip())
+            return
+        for sql in sqltext.split_statements(text):
+            if sqltext.statement_verb(sql):
+                self.run_statement(sql)

@@ -1,0 +1,261 @@
+"""Failover, retries and authentication for the driver's calls.
+
+Any member can serve any request, so the driver stays with one server until it fails. A call that
+may have been executed is retried only if that is safe: because it is idempotent, or because the
+servers recognize it by its idempotency key.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from enum import Enum
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from dqlite_py.client import exceptions, forks
+from dqlite_py.client.settings import Settings
+from dqlite_py.client.transport import (
+    AUTHENTICATE_RPC,
+    STATEMENT_METHODS,
+    CallFailed,
+    CallMetadata,
+    RpcMethod,
+    Transport,
+)
+from dqlite_py.pb import rpc_pb2
+
+T = TypeVar("T")
+Attempt = Callable[[Transport, CallMetadata, float], Awaitable[T]]
+
+FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.02, 0.5
+# gRPC codes that may be caused by one server or the network, so that a retry can succeed.
+TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
+# etcd's error messages, which its own clients also compare as strings.
+NOT_EXECUTED_MESSAGES = {"etcdserver: no leader", "etcdserver: too many requests"}
+NO_DATABASE_MESSAGE = "dqlite: no such database"
+AUTH_DISABLED_MESSAGE = "etcdserver: authentication is not enabled"
+WRONG_PASSWORD = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
+EMPTY_USER_MESSAGE = "etcdserver: user name is empty"
+STALE_TOKEN_MESSAGES = {
+    "etcdserver: invalid auth token",
+    "etcdserver: revision of auth store is old",
+}
+
+ERROR_CLASS_BY_CODE: dict[str, type[exceptions.Error]] = {
+    "INVALID_ARGUMENT": exceptions.ProgrammingError,
+    "ALREADY_EXISTS": exceptions.ProgrammingError,
+    "UNIMPLEMENTED": exceptions.NotSupportedError,
+    "INTERNAL": exceptions.InternalError,
+    "DATA_LOSS": exceptions.InternalError,
+}
+
+
+def _no_refusal(_response: object) -> str:
+    return ""
+
+
+class Idempotency(Enum):
+    """Whether a call is safe to retry when it may already have been executed."""
+
+    IDEMPOTENT = "it reads"
+    KEYED = "it takes effect once, under its key"
+    NOT_IDEMPOTENT = "it may do harm"
+
+
+class FailoverClient:
+    """A client for the servers of one cluster, which connects lazily and retries on the next
+    server.
+    """
+
+    def __init__(self, settings: Settings, dial: Callable[[str], Transport]) -> None:
+        self._settings = settings
+        self._timeout_s = settings.timeout_s
+        self._addresses = list(settings.addresses)
+        self._dial = dial
+        self._login = (settings.user, settings.password) if settings.user else None
+        self._metadata: CallMetadata = ()  # holds the auth token after the login
+        self._transports: dict[str, Transport] = {}
+        self._closed = False
+        self.interruptions = 0
+        self.call_started_s: float | None = None  # monotonic; None if no call is in flight
+        self.retry_reason = ""  # why the current call is being retried
+        forks.register_fork_listener(self)
+
+    def clone(self) -> FailoverClient:
+        """Return a client for the same servers with connections of its own. Thread-safe."""
+        return FailoverClient(self._settings, self._dial)
+
+    def interrupt(self) -> None:
+        """Cancel the reads in flight, and stop the retries of any call. Thread-safe."""
+        self.interruptions += 1
+        for transport in list(self._transports.values()):
+            transport.interrupt()
+
+    def rotate_servers(self) -> None:
+        """Send the next call to the next server, and try the current one last."""
+        self._addresses = [*self._addresses[1:], self._addresses[0]]
+
+    def leave_behind(self) -> None:
+        """In a forked child, drop the parent's transports, so that the next call reconnects."""
+        self._transports = {}
+
+    async def call_unary(
+        self,
+        method: RpcMethod,
+        request: Message,
+        idempotency: Idempotency,
+        refusal: Callable[[Any], str] = _no_refusal,
+    ) -> Any:
+        """Send a unary request, with failover, and return the first response.
+
+        ``refusal`` returns the reason if a response shows that the call had no effect. Raises
+        OutcomeUnknown if the call may have had an effect and no server responded in time, or if a
+        server refused it while an earlier attempt may still succeed. Other failures raise the
+        matching PEP 249 exception.
+        """
+
+        async def attempt(transport: Transport, metadata: CallMetadata, left_s: float) -> Any:
+            # The timeout limits the search for a server, not the run time of statements.
+            timeout_s = None if method in STATEMENT_METHODS else left_s
+            return await transport.call_unary(method, request, metadata, timeout_s)
+
+        named: Any = request
+        database = getattr(named, "database", "") or getattr(named, "name", "")
+        return await self.call_with_failover(attempt, idempotency, refusal, database)
+
+    async def repeat_read(self, method: RpcMethod, request: bytes) -> bytes | None:
+        """Send an encoded read to the current server on the fast path, without retries.
+
+        Return the encoded response, or None if the caller must fall back to ``call_unary``. Raises
+        InternalError for an internal server error, and OperationalError if interrupted.
+        """
+        transport = self._transports.get(self._addresses[0])
+        if transport is None or (self._login is not None and not self._metadata):
+            return None
+        before = self.interruptions
+        self.call_started_s, self.retry_reason = time.monotonic(), ""
+        response = None
+        try:
+            response = await transport.repeat_unary(method, request, self._metadata)
+        except CallFailed as failure:
+            if failure.code == "INTERNAL":
+                raise _to_driver_error(failure, may_have_run=False, database="") from None
+            if failure.code in TRANSIENT_CODES:
+                self.rotate_servers()
+        finally:
+            self.call_started_s = None
+        if response is None and self.interruptions != before:
+            raise exceptions.interrupted_error()
+        return response
+
+    async def call_with_failover(
+        self,
+        call: Attempt[T],
+        idempotency: Idempotency,
+        refusal: Callable[[T], str] = _no_refusal,
+        database: str = "",
+    ) -> T:
+        """Run ``call`` on one server after another, with backoff, until it succeeds or time runs
+        out.
+
+        ``database`` is the name for error messages, if it differs from the connection's. Raises the
+        same errors as ``call_unary``.
+        """
+        self.call_started_s, self.retry_reason = time.monotonic(), ""
+        try:
+            return await self._retry_loop(call, idempotency, refusal, database)
+        finally:
+            self.call_started_s = None
+
+    async def _retry_loop(
+        self, call: Attempt[T], idempotency: Idempotency, refusal: Callable[[T], str], database: str
+    ) -> T:
+        before = self.interruptions
+        deadline_s = time.monotonic() + self._timeout_s
+        backoff_s, tried = FIRST_BACKOFF_S, 0
+        may_have_run = logged_in_again = False
+        unusable: set[str] = set()  # servers with a permanent failure
+        while True:
+            try:
+                transport = self._transports.get(self._addresses[0]) or self._connect()
+                left_s = max(deadline_s - time.monotonic(), 0.001)
+                if self._login is not None and not self._metadata:
+                    await self._log_in(transport, self._login, left_s)
+                response = await call(transport, self._metadata, left_s)
+                if may_have_run and (reason := refusal(response)):
+                    raise exceptions.OutcomeUnknown(
+                        f"an earlier attempt may still take effect; the latest did not: {reason}"
+                    )
+                return response
+            except CallFailed as failure:
+                if failure.detail in STALE_TOKEN_MESSAGES and self._login and not logged_in_again:
+                    logged_in_again, self._metadata = True, ()
+                    continue
+                not_executed = failure.was_not_sent or failure.detail in NOT_EXECUTED_MESSAGES
+                is_transient = (
+                    failure.code in TRANSIENT_CODES or failure.detail in NOT_EXECUTED_MESSAGES
+                )
+                is_uncertain = (is_transient and not not_executed) or failure.code == "INTERNAL"
+                may_have_run |= idempotency is not Idempotency.IDEMPOTENT and is_uncertain
+                interrupted = self.interruptions != before
+                is_unsafe = may_have_run and idempotency is Idempotency.NOT_IDEMPOTENT
+                (unusable.add if failure.is_permanent else unusable.discard)(self._addresses[0])
+                all_unusable = len(unusable) == len(set(self._addresses))
+                should_retry = is_transient and not (
+                    is_unsafe or all_unusable or self._closed or interrupted
+                )
+                if interrupted and not may_have_run:
+                    raise exceptions.interrupted_error() from None
+                if not should_retry or time.monotonic() + backoff_s > deadline_s:
+                    name = database or self._settings.database
+                    raise _to_driver_error(failure, may_have_run, name) from None
+                self.retry_reason = failure.detail or failure.code
+            self.rotate_servers()
+            tried += 1
+            if tried % len(self._addresses) == 0:
+                await transport.sleep(backoff_s)
+                backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
+
+    async def close(self) -> None:
+        """Close all connections. Calls in flight are cancelled and not retried."""
+        self._closed = True
+        while self._transports:
+            await self._transports.popitem()[1].close()
+
+    def _connect(self) -> Transport:
+        if self._closed:
+            raise CallFailed("CANCELLED", "the connection is closed")
+        transport = self._transports[self._addresses[0]] = self._dial(self._addresses[0])
+        return transport
+
+    async def _log_in(self, transport: Transport, login: tuple[str, str], left_s: float) -> None:
+        request = rpc_pb2.AuthenticateRequest(name=login[0], password=login[1])
+        try:
+            response = await transport.call_unary(AUTHENTICATE_RPC, request, (), left_s)
+            self._metadata = (("token", response.token),)
+        except CallFailed as failure:
+            if failure.detail != AUTH_DISABLED_MESSAGE:
+                raise
+            self._login = None
+
+
+def _to_driver_error(failure: CallFailed, may_have_run: bool, database: str) -> exceptions.Error:
+    """Return the PEP 249 exception for a failed call that will not be retried."""
+    if may_have_run:
+        return exceptions.OutcomeUnknown(
+            f"it is not known whether this took effect: {failure.detail or failure.code}"
+        )
+    if failure.detail == NO_DATABASE_MESSAGE:
+        return exceptions.no_such_database_error(database)
+    if (refused := exceptions.parse_too_large_error(failure.detail)) is not None:
+        return refused
+    kind = ERROR_CLASS_BY_CODE.get(failure.code, exceptions.OperationalError)
+    if failure.detail == WRONG_PASSWORD:
+        kind = exceptions.OperationalError
+    if failure.detail == EMPTY_USER_MESSAGE:
+        return kind(f"{EMPTY_USER_MESSAGE}{exceptions.LOGIN_HINT}")
+    if failure.detail in {exceptions.TIMED_OUT, exceptions.NO_LEADER}:
+        return kind(f"{failure.detail}{exceptions.STATUS_HINT}")
+    return kind(failure.detail or failure.code)

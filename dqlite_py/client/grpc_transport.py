@@ -1,0 +1,529 @@
+"""The driver's network transport: gRPC with one HTTP/2 connection for each concurrent call."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from weakref import WeakSet
+
+from google.protobuf.message import Message
+
+from dqlite_py.client import forks
+from dqlite_py.client.sockets import ClientSocket, Dialer
+from dqlite_py.client.transport import (
+    READ_METHODS,
+    CallFailed,
+    CallInterrupted,
+    CallMetadata,
+    CallStream,
+    RpcMethod,
+)
+from dqlite_py.http.grpc.client import (
+    CLIENT_PREFACE,
+    HUNG_UP_MESSAGE,
+    NOT_GRPC_MESSAGE,
+    GrpcClientConnection,
+)
+from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.http.h2 import frames
+
+CONNECT_TIMEOUT_S = 2.0
+PROBE_TIMEOUT_S = 1.0  # for probing a server that has closed the connection
+# A server that is frozen or partitioned does not acknowledge a ping; the call then fails over.
+# Servers reject pings that come more often than every five seconds.
+PING_AFTER_S, PING_TIMEOUT_S = 10.0, 3.0
+PING_TIMEOUT_MESSAGE = "the server gives no sign of life"
+DISCONNECT_ERRORS = (
+    ssl.SSLEOFError,
+    ssl.SSLZeroReturnError,
+    ConnectionResetError,
+    ConnectionAbortedError,
+    BrokenPipeError,
+)
+CLIENT_PORT_HINT = (
+    "or, if this is its port for members, name its port for clients (2379 if not set)"
+)
+NO_TLS_MESSAGE = (
+    f"the server does not speak TLS there: connect without tls=true, {CLIENT_PORT_HINT}"
+)
+TLS_REQUIRED_MESSAGE = "the server speaks TLS there: connect with tls=true or cafile=FILE"
+PEER_PORT_MESSAGE = "it is the port for members: name the one for clients (2379 if not set)"
+# A peer handshake from a member of no cluster. A peer port responds to it with a rejection.
+PEER_HANDSHAKE_PROBE = b"\0\0\0\x4a\x99\xaedqlite-py peer" + bytes(5)
+PEER_HANDSHAKE_PROBE += b"\xc4\x20" + bytes(32) + b"\xc4\x10" + bytes(16) + b"\0"
+PEER_REJECTION_PREFIX = b"\x92\xa8rejected"
+# TLS errors of a server that is stopping or overloaded. All others indicate wrong settings.
+TRANSIENT_TLS_REASONS = {"APPLICATION_DATA_AFTER_CLOSE_NOTIFY", "TLSV1_ALERT_INTERNAL_ERROR"}
+TLS_RECORD_TYPES = {b"\x15", b"\x16"}  # an alert, a handshake
+
+
+class GrpcClientCall:
+    """One gRPC call, which has exclusive use of its connection until it ends."""
+
+    _is_over = True  # for __del__, if a signal handler raises before __init__ has run
+
+    def __init__(
+        self,
+        transport: GrpcTransport,
+        sock: ClientSocket,
+        exchange: GrpcClientConnection,
+        method: RpcMethod,
+    ) -> None:
+        self._transport = transport
+        self.socket = sock
+        self.exchange = exchange
+        self.decode: Callable[[bytes], Any] = method.response.FromString
+        self._only_reads = method in READ_METHODS
+        self._is_over = False  # once true, the connection may serve another call
+        # Creates the error to raise once no more messages can arrive. A stored error would retain
+        # the frames of its first raise, and with them the connection.
+        self._make_error: Callable[[], CallFailed] | None = None
+
+    def leave_behind(self) -> None:
+        """In a forked child, mark the call as belonging to the parent process."""
+        self._is_over, self._make_error = True, forks.CallOwnedByParent
+
+    def interrupt(self) -> None:
+        """Abort the call if it only reads, which makes the server stop the query. Thread-safe."""
+        if self._only_reads and not self._is_over:
+            self._make_error = CallInterrupted
+            self.socket.shutdown()
+
+    async def send(self, message: Message) -> None:
+        """Send one more request on the stream."""
+        await self.send_request(message, last=False)
+
+    async def send_request(
+        self, message: Message, *, last: bool, deadline_s: float | None = None
+    ) -> None:
+        """Send a request and wait until flow control has let all of it pass. Raises CallFailed."""
+        if self._make_error is not None:
+            raise self._make_error()
+        exchange = self.exchange
+        try:
+            exchange.send(message.SerializeToString(), last=last)
+            if exchange.pending_frames:
+                await self._flush()
+            while exchange.unsent_request_bytes and not exchange.call_ended:
+                await self._read_more(deadline_s)
+        except BaseException as error:
+            self._abort(error)
+            raise
+
+    async def receive(self, deadline_s: float | None = None) -> Any:
+        """Return the next response, or None after the last one. Raises CallFailed."""
+        if self._make_error is not None:
+            raise self._make_error()
+        if self._is_over:
+            return None
+        exchange = self.exchange
+        try:
+            while not exchange.messages and not exchange.call_ended:
+                await self._read_more(deadline_s)
+            if self._make_error is not None:  # another thread or task has closed the connection
+                raise self._make_error()
+            if exchange.messages:
+                return self.decode(exchange.messages.popleft())
+            _check_status(exchange)
+        except BaseException as error:
+            self._abort(error)
+            raise
+        self._is_over = True
+        self._transport.release_connection(self)
+        return None
+
+    async def unary_response(self, deadline_s: float | None) -> Any:
+        """Return the response of a unary call, after its trailers have confirmed success."""
+        exchange = self.exchange
+        try:
+            while not exchange.call_ended:
+                await self._read_more(deadline_s)
+            if self._make_error is not None:
+                raise self._make_error()
+            _check_status(exchange)
+            if not exchange.messages:
+                raise CallFailed("INTERNAL", "the server has answered nothing")
+            response = self.decode(exchange.messages.popleft())
+        except BaseException as error:
+            self._abort(error)
+            raise
+        self._is_over = True
+        self._transport.release_connection(self)
+        return response
+
+    def cancel(self) -> None:
+        """Cancel the call, unless it has already ended."""
+        if not self._is_over:
+            self.exchange.cancel()
+            try:
+                self.socket.write(self.exchange.data_to_send())
+            except OSError:
+                self.exchange.is_reusable = False
+            self._is_over = True
+            self._make_error = partial(CallFailed, "CANCELLED", "the call was given up")
+            self._transport.release_connection(self)
+
+    def __del__(self) -> None:
+        if not self._is_over:
+            self.cancel()
+
+    def _abort(self, error: BaseException) -> None:
+        """Cancel the call after a failed send or receive, so no later response is mismatched."""
+        if isinstance(error, CallFailed):
+            self.cancel()
+            self._make_error = partial(CallFailed, error.code, error.detail)
+        else:
+            self.exchange.is_reusable = False  # half a frame may have been sent
+            self.cancel()
+
+    async def _flush(self) -> None:
+        try:
+            self.socket.write(self.exchange.data_to_send())
+            await self.socket.drain()
+        except OSError as error:
+            self._on_connection_lost(error)
+
+    async def _read_more(self, deadline_s: float | None) -> None:
+        """Read and process the next bytes. Fail if the server stays silent even after a ping."""
+        for wait_s in (PING_AFTER_S, PING_TIMEOUT_S):
+            left_s = wait_s
+            if deadline_s is not None:
+                left_s = min(wait_s, deadline_s - time.monotonic())
+            try:
+                if left_s <= 0:
+                    raise TimeoutError
+                data = await self.socket.read(left_s)
+            except TimeoutError:
+                if left_s < wait_s:
+                    self.exchange.is_reusable = (
+                        False  # a new connection shows whether the server hangs
+                    )
+                    raise CallFailed("DEADLINE_EXCEEDED", "Deadline Exceeded") from None
+                self.exchange.ping()
+                await self._flush()
+            except OSError as error:
+                self._on_connection_lost(error)
+                return
+            else:
+                self.exchange.feed(data)
+                if self.exchange.pending_frames:
+                    await self._flush()
+                return
+        self._on_connection_lost(TimeoutError(PING_TIMEOUT_MESSAGE))
+
+    def _on_connection_lost(self, error: OSError) -> None:
+        """Handle a broken connection. Responses that have already arrived remain valid."""
+        had_ended = self.exchange.call_ended
+        self.exchange.feed(b"")
+        self.exchange.is_reusable = False
+        if self._make_error is not None:
+            raise self._make_error() from None
+        if not self.exchange.messages and not had_ended:
+            raise CallFailed("UNAVAILABLE", f"the connection broke: {error}") from None
+
+
+class GrpcTransport:
+    """A blocking transport to one server, with a pool of one connection per concurrent call."""
+
+    def __init__(self, address: str, dial: Dialer, *, secure: bool, diagnose: bool = True) -> None:
+        """Without ``diagnose``, every failure to connect counts as temporary and is not probed."""
+        self._diagnoses = diagnose
+        self._address = address
+        self._dial = dial
+        self._secure = secure
+        self._idle: list[tuple[ClientSocket, GrpcClientConnection]] = []
+        self._fast_path_socket: ClientSocket | None = (
+            None  # the connection of the running fast-path call
+        )
+        self._open: WeakSet[GrpcClientCall] = WeakSet()
+        self._closed = False
+        forks.register_fork_listener(self)
+
+    def leave_behind(self) -> None:
+        """In a forked child, mark all open calls as belonging to the parent process."""
+        for stream in list(self._open):
+            stream.leave_behind()
+
+    async def call_unary(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None
+    ) -> Any:
+        """Send one request and return its response. Raises CallFailed."""
+        deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
+        call = await self._begin(method, metadata)
+        await call.send_request(request, last=True, deadline_s=deadline_s)
+        return await call.unary_response(deadline_s)
+
+    async def repeat_unary(
+        self, method: RpcMethod, request: bytes, metadata: CallMetadata
+    ) -> bytes | None:
+        """Send an idempotent call with the same headers as the previous one, on the fast path.
+
+        The idle connection is not checked first. If it turns out to be broken, the result is None
+        and the caller retries on the general path.
+        """
+        if not self._idle:
+            return None
+        sock, exchange = self._idle.pop()
+        data = exchange.encode_repeated_call(method.path, metadata, request)
+        if not data:
+            self._idle.append((sock, exchange))
+            return None
+        self._fast_path_socket = sock
+        try:
+            sock.write(data)
+            try:
+                received = await sock.read(PING_AFTER_S)
+            except TimeoutError:
+                exchange.ping()
+                sock.write(exchange.data_to_send())
+                received = await sock.read(PING_TIMEOUT_S)
+            reply = exchange.decode_repeated_response(received)
+            if reply is None:
+                return await self._finish_repeated(method, sock, exchange, received)
+            if exchange.pending_frames:
+                sock.write(exchange.data_to_send())
+        except TimeoutError:
+            sock.close()
+            raise CallFailed("UNAVAILABLE", PING_TIMEOUT_MESSAGE) from None
+        except OSError:
+            sock.close()
+            return None
+        except CallFailed:
+            raise
+        except BaseException:
+            sock.close()
+            raise
+        finally:
+            self._fast_path_socket = None
+        if self._closed:
+            sock.close()
+        else:
+            self._idle.append((sock, exchange))
+        return reply
+
+    async def _finish_repeated(
+        self, method: RpcMethod, sock: ClientSocket, exchange: GrpcClientConnection, received: bytes
+    ) -> bytes:
+        """Finish a fast-path call whose response did not arrive in one read. Raises CallFailed."""
+        call = GrpcClientCall(self, sock, exchange, method)
+        call.decode = bytes
+        self._open.add(call)
+        exchange.feed(received)
+        response: bytes = await call.unary_response(None)
+        return response
+
+    async def open_bidi_stream(
+        self, method: RpcMethod, requests: Sequence[Message], metadata: CallMetadata
+    ) -> CallStream:
+        """Open a bidirectional stream and send its first requests."""
+        stream = await self._begin(method, metadata)
+        for request in requests:
+            await stream.send(request)
+        return stream
+
+    async def open_server_stream(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata
+    ) -> CallStream:
+        """Open a call with one request and a stream of responses."""
+        stream = await self._begin(method, metadata)
+        await stream.send_request(request, last=True)
+        return stream
+
+    async def sleep(self, seconds: float) -> None:
+        """Block the calling thread for ``seconds``."""
+        time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop
+
+    def interrupt(self) -> None:
+        """Abort all calls that only read. Thread-safe."""
+        repeats = self._fast_path_socket
+        if repeats is not None:
+            repeats.shutdown()
+        while True:
+            with suppress(RuntimeError):  # the set of calls changed during the iteration
+                for call in list(self._open):
+                    call.interrupt()
+                return
+
+    async def close(self) -> None:
+        """Close all connections, and cancel the calls in flight."""
+        self._closed = True
+        if self._fast_path_socket is not None:
+            self._fast_path_socket.shutdown()
+        for stream in list(self._open):
+            stream.cancel()
+            stream.socket.close()
+        while self._idle:
+            self._idle.pop()[0].close()
+
+    def release_connection(self, stream: GrpcClientCall) -> None:
+        """Return the connection of a finished call to the pool, or close it if it is unusable."""
+        self._open.discard(stream)
+        if stream.exchange.is_reusable and not self._closed:
+            self._idle.append((stream.socket, stream.exchange))
+        else:
+            stream.socket.close()
+
+    async def _begin(self, method: RpcMethod, metadata: CallMetadata) -> GrpcClientCall:
+        sock, exchange = await self._connection()
+        exchange.start_call(method.path, metadata)
+        stream = GrpcClientCall(self, sock, exchange, method)
+        self._open.add(stream)
+        return stream
+
+    async def _connection(self) -> tuple[ClientSocket, GrpcClientConnection]:
+        while self._idle:
+            sock, exchange = self._idle.pop()
+            try:
+                if await _is_reusable(sock, exchange):
+                    return sock, exchange
+            except BaseException:
+                sock.close()
+                raise
+            sock.close()
+        return await self._connect()
+
+    async def _connect(self) -> tuple[ClientSocket, GrpcClientConnection]:
+        """Open a connection and wait for the server's SETTINGS frame.
+
+        The kernel accepts connections even for a frozen process, so only that frame shows that a
+        call can safely be sent.
+        """
+        until_s = time.monotonic() + CONNECT_TIMEOUT_S
+        sock, exchange = None, GrpcClientConnection(self._address, secure=self._secure)
+        try:
+            sock = await self._dial(self._address, CONNECT_TIMEOUT_S)
+            sock.write(exchange.data_to_send())
+            while exchange.is_reusable and not exchange.has_server_settings:
+                exchange.feed(await sock.read(max(until_s - time.monotonic(), 0.001)))
+            if not exchange.is_reusable:
+                raise ConnectionError(exchange.close_reason)
+        except BaseException as error:
+            if sock is not None:
+                sock.close()
+            if not isinstance(error, OSError | ValueError):  # ValueError: invalid address
+                raise
+            text = f"failed to connect to {self._address}: "
+            if not self._diagnoses:
+                raise CallFailed("UNAVAILABLE", f"{text}{error}") from None
+            hung_up = isinstance(error, DISCONNECT_ERRORS) or str(error) == HUNG_UP_MESSAGE
+            tls_mismatch = hung_up and await self._has_tls_mismatch()
+            is_peer_port = hung_up and not tls_mismatch
+            is_peer_port = is_peer_port and await self._is_peer_port(plain=sock is None)
+            if tls_mismatch:
+                text += NO_TLS_MESSAGE if self._secure else TLS_REQUIRED_MESSAGE
+            elif is_peer_port:
+                text += PEER_PORT_MESSAGE
+            else:
+                text += _describe_connect_error(
+                    error, hung_up, secure=self._secure, in_handshake=sock is None
+                )
+            no_grpc = isinstance(error, ConnectionError) and str(error).startswith(NOT_GRPC_MESSAGE)
+            refuses = isinstance(error, ssl.SSLError | ValueError) and not hung_up
+            refuses &= getattr(error, "reason", "") not in TRANSIENT_TLS_REASONS
+            is_permanent = tls_mismatch or is_peer_port or no_grpc or refuses
+            raise CallFailed("UNAVAILABLE", text, is_permanent=is_permanent) from None
+        return sock, exchange
+
+    async def _has_tls_mismatch(self) -> bool:
+        """Return whether a server that closed the connection responds with the other TLS setting.
+
+        A closed connection alone proves nothing: a proxy in front of a starting server closes it
+        too.
+        """
+        greeting = CLIENT_PREFACE if self._secure else _tls_client_hello()
+        reply = await self._probe(greeting, plain=True)
+        if self._secure:
+            return reply[3:4] == bytes((frames.SETTINGS,))
+        return reply[:1] in TLS_RECORD_TYPES
+
+    async def _is_peer_port(self, *, plain: bool) -> bool:
+        """Return whether the address is a peer port, by sending it a peer handshake."""
+        reply = await self._probe(PEER_HANDSHAKE_PROBE, plain=plain)
+        return reply[4:].startswith(PEER_REJECTION_PREFIX)
+
+    async def _probe(self, greeting: bytes, *, plain: bool) -> bytes:
+        """Send ``greeting`` on a new connection and return the first reply; empty on failure."""
+        sock = None
+        try:
+            sock = await self._dial(self._address, PROBE_TIMEOUT_S, plain=plain)
+            sock.write(greeting)
+            return await sock.read(PROBE_TIMEOUT_S)
+        except OSError:
+            return b""
+        finally:
+            if sock is not None:
+                sock.close()
+
+
+def _check_status(exchange: GrpcClientConnection) -> None:
+    """Raise CallFailed unless the call that has just ended succeeded."""
+    try:
+        exchange.raise_for_status()
+    except GrpcError as refused:
+        raise CallFailed(refused.code.name, refused.text) from None
+
+
+async def _is_reusable(sock: ClientSocket, exchange: GrpcClientConnection) -> bool:
+    """Process what arrived on an idle connection, such as GOAWAY; return whether it is usable."""
+    while exchange.is_reusable:
+        try:
+            data = await sock.read(0)
+        except OSError as error:
+            return isinstance(error, TimeoutError)
+        exchange.feed(data)
+    return False
+
+
+def _tls_client_hello() -> bytes:
+    """Return a TLS ClientHello without a server name."""
+    greeting = ssl.MemoryBIO()
+    context = ssl.create_default_context()
+    context.check_hostname = False
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), greeting).do_handshake()
+    return greeting.read()
+
+
+def _describe_connect_error(
+    error: OSError | ValueError, hung_up: bool, *, secure: bool, in_handshake: bool
+) -> str:
+    """Describe why a connection failed, with a hint if the settings may be the cause.
+
+    ``in_handshake`` is true if the failure came before the TLS handshake, if any, had completed.
+    """
+    if (
+        secure
+        and in_handshake
+        and (hung_up or getattr(error, "reason", "") == "WRONG_VERSION_NUMBER")
+    ):
+        return NO_TLS_MESSAGE
+    if hung_up:
+        files = "certfile=FILE and keyfile=FILE" if secure else "tls=true or cafile=FILE"
+        return f"{HUNG_UP_MESSAGE}: it may ask for {files}; {CLIENT_PORT_HINT}"
+    if str(error).startswith(NOT_GRPC_MESSAGE):
+        return f"{error}; name the port for clients of a dqlite_py server (2379 if not set)"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused: start the server, or name its client port (2379 if not set)"
+    if not isinstance(error, ssl.SSLError):
+        return str(error) or "no answer in time"
+    from dqlite_py.system.tls.contexts import describe_tls_error  # most programs never need it
+
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"{describe_tls_error(error)}: cafile=FILE names the authority of the servers"
+    wants_ours = error.reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED"
+    return describe_tls_error(error) + (
+        ": name yours by certfile=FILE and keyfile=FILE" if wants_ours else ""
+    )
+
+
+class AsyncGrpcTransport(GrpcTransport):
+    """The asyncio variant of the gRPC transport."""
+
+    async def sleep(self, seconds: float) -> None:
+        """Suspend the calling task for ``seconds``."""
+        await asyncio.sleep(seconds)

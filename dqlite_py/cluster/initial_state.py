@@ -1,0 +1,232 @@
+"""The initial state of a new member, and the small bootstrap files in its data directory.
+
+The files are stored next to the identity, each with a checksum. Earlier releases ignore them.
+
+- `mark.json` holds a random disk id. A server without data writes it before it contacts the other
+  listed servers, so that they can distinguish its disk from a replacement.
+- `origin.json` describes how the cluster was created, so that a founding member that starts late
+  can get its initial state.
+- `missed.json` records that an existing cluster expects a member at this address. It permanently
+  keeps the server from creating a second cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import field, replace
+from typing import Any
+
+from dqlite_py.cluster.join_protocol import portable_member_record
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.errors import CorruptFile, DiskFailed
+from dqlite_py.journal import manifest as manifests
+from dqlite_py.journal.datadir import (
+    CLUSTER_ORIGIN_FILE,
+    DISK_ID_FILE,
+    MISSING_MEMBER_FILE,
+    DataDir,
+    MemberIdentity,
+)
+from dqlite_py.journal.log_writer import LogStorageLimits
+from dqlite_py.journal.manifest import LogManifest
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.raft import ConfState
+from dqlite_py.records import dataclass
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import unpack_member
+from dqlite_py.replica.startup import bootstrap_manifest, joining_manifest
+from dqlite_py.seams import Disk
+
+DISK_ID_BYTES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterOrigin:
+    """The record of how a cluster was created. It is identical on all members that have it."""
+
+    cluster_id: int
+    members: tuple[Member, ...]  # the founding members, all voters, ordered by id
+    disk_ids: Mapping[int, bytes] = field(default_factory=dict)  # by member id
+    admits_by_certificate: bool = False  # a certificate of the peer CA can replace the token
+
+    def member_with_disk(self, disk_id: bytes) -> Member | None:
+        """Return the founding member that had this disk id, or None."""
+        return next((one for one in self.members if self.disk_ids.get(one.id) == disk_id), None)
+
+    def to_list(self) -> list[Any]:
+        """Return the record as plain values for msgpack or JSON."""
+        disk_ids = [[f"{one:x}", disk_id.hex()] for one, disk_id in sorted(self.disk_ids.items())]
+        members = [portable_member_record(one) for one in self.members]
+        return [self.cluster_id, members, disk_ids, self.admits_by_certificate]
+
+    @classmethod
+    def from_list(cls, values: list[Any]) -> ClusterOrigin:
+        """Inverse of ``to_list``. Raises ValueError or TypeError for malformed input."""
+        cluster_id, members, disk_ids, by_certificate = values
+        return cls(
+            int(cluster_id),
+            tuple(unpack_member(one) for one in members),
+            {int(one, 16): bytes.fromhex(disk_id) for one, disk_id in disk_ids},
+            bool(by_certificate),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MissingMember:
+    """A member that a cluster expects at this server's address, but whose data is not here."""
+
+    cluster_id: int
+    member_id: int
+    dialer_urls: tuple[
+        tuple[str, ...], ...
+    ] = ()  # peer URLs of the authenticated members that dialled
+
+
+def ensure_disk_id(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> bytes:
+    """Return this data directory's random disk id, creating it if necessary.
+
+    The id is durable on return.
+    """
+    document = datadir.load_state_file(DISK_ID_FILE)
+    if document is not None:
+        return bytes(
+            _parse_document(datadir, DISK_ID_FILE, lambda: bytes.fromhex(document["mark"]))
+        )
+    disk_id = random_bytes(DISK_ID_BYTES)
+    datadir.store_state_file(DISK_ID_FILE, {"mark": disk_id.hex()})
+    return disk_id
+
+
+def load_origin(datadir: DataDir) -> ClusterOrigin | None:
+    """Return the record of how this member's cluster was created, or None.
+
+    Raises CorruptFile or DiskFailed.
+    """
+    document = datadir.load_state_file(CLUSTER_ORIGIN_FILE)
+    if document is None:
+        return None
+    origin: ClusterOrigin = _parse_document(
+        datadir, CLUSTER_ORIGIN_FILE, lambda: ClusterOrigin.from_list(document["origin"])
+    )
+    return origin
+
+
+def store_origin(datadir: DataDir, origin: ClusterOrigin | None) -> None:
+    """Store ``origin`` durably, or remove the stored record if ``origin`` is None."""
+    if origin is None:
+        datadir.remove_state_file(CLUSTER_ORIGIN_FILE)
+    else:
+        datadir.store_state_file(CLUSTER_ORIGIN_FILE, {"origin": origin.to_list()})
+
+
+def load_missing_member(datadir: DataDir) -> MissingMember | None:
+    """Return the record that keeps this server from creating a cluster, or None."""
+    document = datadir.load_state_file(MISSING_MEMBER_FILE)
+    if document is None:
+        return None
+    missing: MissingMember = _parse_document(
+        datadir,
+        MISSING_MEMBER_FILE,
+        lambda: MissingMember(
+            int(document["cluster_id"], 16),
+            int(document["member_id"], 16),
+            tuple(tuple(urls) for urls in document["others"]),
+        ),
+    )
+    return missing
+
+
+def store_missing_member(datadir: DataDir, missing: MissingMember) -> None:
+    """Durably record that an existing cluster expects a member at this server's address."""
+    fields = {
+        "cluster_id": f"{missing.cluster_id:x}",
+        "member_id": f"{missing.member_id:x}",
+        "others": missing.dialer_urls,
+    }
+    datadir.store_state_file(MISSING_MEMBER_FILE, fields)
+
+
+def remove_bootstrap_files(datadir: DataDir) -> None:
+    """Remove the files that only a server without data needs, now that this server is a member.
+
+    Ordering: call this before the member runs, because a disk that has been used must never pass
+    for an empty one.
+    """
+    for name in (DISK_ID_FILE, MISSING_MEMBER_FILE):
+        datadir.remove_state_file(name)
+
+
+def has_bootstrap_files(datadir: DataDir) -> bool:
+    """Return whether the data directory has a bootstrap file that must survive a failed start."""
+    return any(datadir.has_state_file(name) for name in (DISK_ID_FILE, MISSING_MEMBER_FILE))
+
+
+def _parse_document(datadir: DataDir, name: str, parse: Callable[[], Any]) -> Any:
+    try:
+        return parse()
+    except (ValueError, KeyError, TypeError) as error:
+        raise CorruptFile(path=f"{datadir.path}/{name}", detail="its content is wrong") from error
+
+
+# --- the initial state ----------------------------------------------------------------------------
+@dataclass(frozen=True, slots=True)
+class InitialState:
+    """Everything that a server without data must store to become a member."""
+
+    identity: MemberIdentity
+    manifest: LogManifest
+    token: ClusterToken
+    origin: ClusterOrigin | None  # None if the existing members do not have it
+
+
+def founder_state(own: Member, origin: ClusterOrigin, token: ClusterToken) -> InitialState:
+    """Return the initial state of a founding member.
+
+    All founding members start from the same manifest.
+    """
+    first, *_ = members = sorted(origin.members, key=lambda one: one.id)
+    alone = bootstrap_manifest(origin.cluster_id, first)
+    catalog = replace(catalogs.decode(alone.payload), members=tuple(members))
+    manifest = replace(
+        alone,
+        conf_state=ConfState(voters=tuple(one.id for one in members)),
+        payload=catalogs.encode(catalog),
+    )
+    return InitialState(
+        MemberIdentity(origin.cluster_id, own.id, own.name), manifest, token, origin
+    )
+
+
+def joiner_state(
+    identity: MemberIdentity,
+    members: Sequence[Member],
+    token: ClusterToken,
+    origin: ClusterOrigin | None = None,
+) -> InitialState:
+    """Return an admitted member's initial state, which has only the members' addresses."""
+    manifest = joining_manifest(identity.cluster_id, tuple(members))
+    return InitialState(identity, manifest, token, origin)
+
+
+def store_initial_state(
+    datadir: DataDir, disk: Disk, state: InitialState, limits: LogStorageLimits | None = None
+) -> None:
+    """Write a new member's initial state to its data directory. Blocks, and raises DiskFailed.
+
+    Ordering: everything else is durable before the identity, so that an interrupted start begins
+    again from scratch. The disk id is removed last, before the member runs.
+    """
+    manifest = state.manifest
+    try:
+        disk.rmtree(datadir.raft_path)  # left over from an interrupted start
+        disk.rmtree(datadir.databases_path)
+        disk.mkdir(datadir.generation_path(manifest.generation))
+    except OSError as error:
+        raise DiskFailed(path=datadir.path, detail=str(error)) from error
+    manifests.store(disk, datadir.path, manifest)
+    RaftStorage.open(disk, datadir.raft_path, manifest, limits).close()
+    datadir.store_token(state.token.text)
+    store_origin(datadir, state.origin)
+    datadir.store_identity(state.identity)
+    remove_bootstrap_files(datadir)

@@ -1,0 +1,237 @@
+"""The driver's transport to a member in the same process, which calls the handlers directly."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from google.protobuf.message import Message
+
+from dqlite_py.api.error_codes import grpc_status_of
+from dqlite_py.api.routes import CallContext, Route, as_message_list
+from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
+from dqlite_py.client.transport import (
+    READ_METHODS,
+    CallFailed,
+    CallInterrupted,
+    CallMetadata,
+    CallStream,
+    RpcMethod,
+    raise_if_caller_timeout,
+)
+from dqlite_py.embedded.pending import PendingCall
+from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
+from dqlite_py.errors import ServerStopped
+
+T = TypeVar("T")
+OWNER_CALL: Final = CallContext(caller=EMBEDDING_PROGRAM_CALLER)
+MAX_QUEUED_RESPONSES: Final = 2
+MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
+
+
+class InProcessStream:
+    """A streaming call to the member in this process. It is cancelled when garbage collected.
+
+    As with gRPC, an interrupted ``send`` or ``receive`` also cancels the call. The message may
+    already have been transferred, so later responses would be matched with the wrong requests.
+    """
+
+    handler_call: PendingCall[None] | None = None
+
+    def __init__(self, wait: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
+        self._wait = wait
+        self._requests: asyncio.Queue[Message] = asyncio.Queue(MAX_QUEUED_REQUESTS)
+        self._responses: asyncio.Queue[Any] = asyncio.Queue(MAX_QUEUED_RESPONSES)
+        self._has_ended = self._is_cancelled = False
+
+    async def send(self, message: Message) -> None:
+        """Queue one more request for the handler."""
+        await self._await_or_cancel(self._requests.put(message))
+
+    async def receive(self) -> Any:
+        """Return the next response, or None after the last one. Raises CallFailed."""
+        if self._has_ended and not self._is_cancelled:
+            return None
+        response = await self._await_or_cancel(self._responses.get())
+        self._has_ended = response is None or isinstance(response, CallFailed)
+        if isinstance(response, CallFailed):
+            raise response
+        return response
+
+    async def _await_or_cancel(self, work: Coroutine[Any, Any, Any]) -> Any:
+        if self._is_cancelled:
+            work.close()
+            raise CallFailed("CANCELLED", "the call was given up")
+        try:
+            return await self._wait(work)
+        except BaseException:
+            self.cancel()
+            raise
+
+    def cancel(self) -> None:
+        """Cancel the call and its handler."""
+        self._is_cancelled = True
+        if self.handler_call is not None:
+            self.handler_call.cancel()
+
+    def __del__(self) -> None:
+        self.cancel()
+
+    def serve(self, route: Route, request: Message | None) -> Coroutine[Any, Any, None]:
+        """Return the coroutine that runs the route's handler on the member's event loop.
+
+        ``request`` is the call's only request, or None if the client streams its requests.
+        """
+        return _serve(route, request or _iterate(self._requests), self._responses)
+
+
+async def _iterate(requests: asyncio.Queue[Message]) -> AsyncIterator[Message]:
+    while True:
+        yield await requests.get()
+
+
+async def _serve(route: Route, requests: Any, responses: asyncio.Queue[Any]) -> None:
+    async def send(sent: Any) -> None:
+        for message in as_message_list(sent):
+            await responses.put(message)
+
+    end: CallFailed | None = None
+    try:
+        await route.handler(requests, send, OWNER_CALL)
+    except Exception as error:  # reported to the caller as CallFailed
+        end = _failure(error)
+    await responses.put(end)
+
+
+def _failure(error: Exception) -> CallFailed:
+    code, text = grpc_status_of(error)
+    failure = CallFailed(code.name, text)
+    failure.__cause__ = error
+    return failure
+
+
+class InProcessTransport:
+    """A blocking transport that calls the request handlers of an embedded member."""
+
+    def __init__(self, member: MemberThread) -> None:
+        self._member = member
+        self._reading: PendingCall[Any] | None = None  # the latest wait of a query
+        self._interrupted: PendingCall[Any] | None = None
+
+    async def call_unary(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None
+    ) -> Any:
+        """Run a unary call, and block until its response is available."""
+        del metadata  # in-process calls need no authentication
+        handler = self._member.routes[method.path].handler
+
+        async def answered() -> Any:
+            try:
+                return await handler(request, OWNER_CALL)
+            except Exception as error:
+                raise _failure(error) from error
+
+        return await self._wait(answered(), timeout_s, reads=method in READ_METHODS)
+
+    async def repeat_unary(
+        self, method: RpcMethod, request: bytes, metadata: CallMetadata
+    ) -> bytes | None:
+        """Return None, so that the caller uses ``call_unary``. This transport has no fast path."""
+
+    async def open_bidi_stream(
+        self, method: RpcMethod, requests: Sequence[Message], metadata: CallMetadata
+    ) -> CallStream:
+        """Open a bidirectional stream and send its first requests."""
+        del metadata
+        stream = self._begin(method, None)
+        for request in requests:
+            await stream.send(request)
+        return stream
+
+    async def open_server_stream(
+        self, method: RpcMethod, request: Message, metadata: CallMetadata
+    ) -> CallStream:
+        """Open a call with one request and a stream of responses."""
+        del metadata
+        return self._begin(method, request)
+
+    def interrupt(self) -> None:
+        """Interrupt the running query. Thread-safe."""
+        self._interrupted = self._reading
+        if self._interrupted is not None:
+            self._interrupted.cancel()
+
+    async def sleep(self, seconds: float) -> None:
+        """Block the calling thread for ``seconds``."""
+        time.sleep(seconds)  # noqa: ASYNC251 - the caller's thread has no event loop of ours
+
+    async def close(self) -> None:
+        """Do nothing, because this transport has no connection to close."""
+
+    def _begin(self, method: RpcMethod, request: Message | None) -> InProcessStream:
+        stream = InProcessStream(partial(self._wait, reads=method in READ_METHODS))
+        stream.handler_call = self._submit(stream.serve(self._member.routes[method.path], request))
+        return stream
+
+    def _submit(self, work: Coroutine[Any, Any, T]) -> PendingCall[T]:
+        try:
+            return self._member.submit(work)
+        except ServerStopped:
+            # There is no other server, so use a code that is not retried.
+            why = FORKED_MESSAGE if self._member.is_in_parent_process else "the member has stopped"
+            raise CallFailed("FAILED_PRECONDITION", why) from None
+
+    async def _wait(
+        self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, reads: bool = False
+    ) -> T:
+        """Run ``work`` on the member's loop and return its result.
+
+        Cancel it if the wait ends early.
+        """
+        future = self._submit(work)
+        if reads:
+            self._reading = future
+        try:
+            return await self._result(future, timeout_s)
+        except CancelledError:
+            if self._interrupted is future:
+                raise CallInterrupted from None
+            raise CallFailed("CANCELLED", "the member was stopped") from None
+        except TimeoutError:
+            raise CallFailed("DEADLINE_EXCEEDED", "no answer in time") from None
+        finally:
+            future.cancel()
+
+    async def _result(self, future: PendingCall[T], timeout_s: float | None) -> T:
+        started_s = time.monotonic()
+        try:
+            return future.result(timeout_s)
+        except TimeoutError as error:
+            raise_if_caller_timeout(error, started_s, timeout_s)
+            raise
+
+
+class AsyncInProcessTransport(InProcessTransport):
+    """An in-process transport for asyncio, which does not block the application's event loop."""
+
+    async def sleep(self, seconds: float) -> None:
+        """Suspend the calling task for ``seconds``."""
+        await asyncio.sleep(seconds)
+
+    async def _result(self, future: PendingCall[T], timeout_s: float | None) -> T:
+        ended = asyncio.Event()
+        loop = asyncio.get_running_loop()
+
+        def wake(_call: object) -> None:
+            with suppress(RuntimeError):  # the application's loop is closed
+                loop.call_soon_threadsafe(ended.set)
+
+        future.add_done_callback(wake)
+        async with asyncio.timeout(timeout_s):
+            await ended.wait()
+        return future.result()

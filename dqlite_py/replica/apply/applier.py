@@ -1,0 +1,405 @@
+"""Application of committed log entries to the local databases and catalog.
+
+One task applies entries strictly in log order. A batch that this member executed as leader is
+already in the virtual WAL and needs no further work. For all other entries, the database's writer
+thread injects the page images, many entries per job. Applying never runs SQL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+from dqlite_py.errors import CorruptFile, InvariantBroken
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.raft import Entry, EntryKind, Message, RawNode, Role
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.core import entries as codec
+from dqlite_py.replica.core.entries import (
+    CreateDatabaseEntry,
+    DropDatabaseEntry,
+    EntryContent,
+    FramesEntry,
+    QuotaEntry,
+    TransactionPartEntry,
+)
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.full_disk import SPACE_RETRY_S
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.storage.partial_transactions import read_part
+from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.vfs.frames import decode_cost_bytes, has_deltas
+
+_REPLAY_READ_BYTES: Final = 1 << 20  # read from the log at a time by ``replay_into``
+
+
+class EntryApplier:
+    """Applies the entries that the Raft core reports as committed. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        databases: DatabaseSet,
+        changes: StateChanges,
+        raft: RawNode,
+        storage: RaftStorage,
+    ) -> None:
+        self._databases = databases
+        self._applied = env.applied
+        self._changes = changes
+        self._raft = raft
+        self._storage = storage
+        self._clock = env.clock
+        self._counters = env.counters
+        self._run_entries_max = env.limits.max_apply_batch_entries
+        self._run_bytes_max = env.limits.max_applying_bytes
+        self._slow_s = env.limits.slow_apply_s
+        self._warn = env.log_warning
+        self._queue: deque[Message] = deque()
+        # The term, index and database of each batch that this member executed and proposed.
+        self.own_proposals: deque[tuple[int, int, HostedDatabase]] = deque()
+        self._wake = asyncio.Event()
+        self._busy = False
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    def connect(
+        self, driver: RaftDriver, leadership: Leadership, checkpointer: Checkpointer
+    ) -> None:
+        """Set the components that are notified after entries have been applied."""
+        self._driver = driver
+        self._leadership = leadership
+        self._checkpointer = checkpointer
+
+    def apply_own_proposals(self, term: int, index: int) -> bool:
+        """Apply this leader's own batches up to the commit ``index``; return whether there were
+        any.
+
+        This is the fast path of a write. The pages are already in the virtual WAL, so clients get
+        their results before the Raft core delivers the committed entries. It stops at any other
+        kind of entry, and does nothing while another task holds the apply lock.
+        """
+        executed, applied = self.own_proposals, self._applied
+        if not executed or self._busy or self._queue or applied.lock.locked():
+            return False
+        began_s, before = self._clock.now_s(), applied.index
+        while executed:
+            term_then, position, hosted = executed[0]
+            if term_then == term and position > applied.index:  # otherwise the item is obsolete
+                if position > index or position != applied.index + 1:
+                    break
+                if not self._commit_own_batch(hosted, term, position):
+                    break
+            executed.popleft()
+        if applied.index == before:
+            return False
+        self._record_duration(self._clock.now_s() - began_s, before + 1, applied.index - before)
+        if self._raft.stable_commit < applied.index:
+            # The core delivers these entries only when the local log has them. Until then, this is
+            # the only place that notices the growth of the virtual WALs.
+            self._checkpointer.request_if_due()
+        return True
+
+    def _commit_own_batch(self, hosted: HostedDatabase, term: int, index: int) -> bool:
+        """Commit the batch at (term, index) if this member executed it; return whether it did."""
+        batch = hosted.commit_speculative_batch(term, index)
+        if batch is None:
+            return False
+        self._applied.advance(index)
+        hosted.machine.on_applied(index, batch.metadata)
+        batch.on_commit(batch)
+        if hosted.db.has_overflow_frames:
+            self._checkpointer.request_checkpoint()
+        return True
+
+    def submit(self, message: Message) -> None:
+        """Queue committed entries for applying. The Raft core limits how many are outstanding."""
+        self._leadership.stamper.observe_committed(message.entries)
+        applied = self._applied
+        busy = self._busy or self._queue or applied.lock.locked()
+        if not busy and message.entries[-1].index <= applied.index:
+            self._respond(message)
+            if self._changes.has_replayed:  # pragma: no branch - defensive
+                self._checkpointer.request_if_due()
+            if self._leadership.stopped_pipelines:
+                self._leadership.check_role()
+            return
+        self._queue.append(message)
+        self._idle.clear()
+        self._wake.set()
+
+    def _respond(self, message: Message) -> None:
+        """Report to the Raft core that the entries of ``message`` are applied."""
+        for response in message.responses:
+            self._raft.step(response)
+        self._driver.schedule_outputs()
+
+    async def wait_idle(self) -> None:
+        """Wait until all entries submitted so far are applied."""
+        await self._idle.wait()
+
+    async def run(self) -> None:
+        """Apply entries until cancelled. Any error must stop the replica."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            self._busy = True
+            while self._queue:
+                messages = list(self._queue)
+                self._queue.clear()
+                await self._apply([entry for each in messages for entry in each.entries])
+                for message in messages:
+                    self._respond(message)
+            self._busy = False
+            self._idle.set()
+
+    async def after_apply(self) -> None:
+        """Request a checkpoint if one is due, and wait if the virtual WALs are at their limit."""
+        await self._changes.finish_replay_if_done()
+        if self._changes.has_replayed:
+            self._checkpointer.request_if_due()
+        self._leadership.check_role()
+        if not self._databases.wal_capacity.is_set() and self._raft.role is not Role.LEADER:
+            # A leader must not wait here, because a snapshot's checkpoint waits for entries to be
+            # applied. Its pipelines hold back new batches instead.
+            await self._checkpointer.wait_for_wal_capacity()
+
+    async def _apply(self, entries: Sequence[Entry]) -> None:
+        position = 0
+        while position < len(entries):
+            if self._checkpointer.lacks_space:
+                await self._wait_for_memory(entries[position])
+            async with self._applied.lock:
+                began_s, first = self._clock.now_s(), position
+                position = await self._apply_run(entries, position)
+                self._record_duration(
+                    self._clock.now_s() - began_s, entries[first].index, position - first
+                )
+            await self.after_apply()
+
+    async def _wait_for_memory(self, entry: Entry) -> None:
+        """Delay a follower's entry while the disk is full and its pages do not fit in memory."""
+        content = codec.decode(entry.data) if entry.kind is EntryKind.NORMAL else None
+        while isinstance(content, FramesEntry) and self._raft.role is not Role.LEADER:
+            if self._checkpointer.has_memory_for(
+                self._databases.find_by_creation_index(content.database_id)
+            ):
+                return
+            await asyncio.sleep(SPACE_RETRY_S)
+
+    def _record_duration(self, taken_s: float, index: int, count: int) -> None:
+        self._counters.apply_s.observe(taken_s)
+        if taken_s > self._slow_s:
+            self._counters.slow_applies += 1
+            fields = {"taken_s": round(taken_s, 3), "index": index, "entries": count}
+            self._warn("applying entries took long", fields)
+
+    async def _apply_run(self, entries: Sequence[Entry], position: int) -> int:
+        """Apply the entry at ``position``, plus following ones that can share its job.
+
+        Returns the position of the next entry to apply.
+        """
+        entry = entries[position]
+        if entry.index <= self._applied.index:
+            return position + 1  # a snapshot that was installed meanwhile covers it
+        if entry.kind is not EntryKind.NORMAL:
+            # The commit must be durable before the change takes effect. Otherwise this member could
+            # restart without knowing of it, and depend on members that have been removed.
+            await self._driver.make_commit_durable(entry.index)
+            self._changes.apply_conf_change(entry)
+            self._applied.advance(entry.index)
+            return position + 1
+        hosted = self._databases.find_by_creation_index(codec.database_id_of(entry.data))
+        if (
+            hosted is not None
+            and hosted.speculation
+            and self._commit_own_batch(hosted, entry.term, entry.index)
+        ):
+            return position + 1
+        content = codec.decode(entry.data)
+        if isinstance(content, TransactionPartEntry):
+            await self._apply_part(entry, content)
+            return position + 1
+        if content is None:  # a new leader's no-op aborts all partial transactions
+            for each in self._databases.hosted:
+                await each.discard_partial_transaction()
+            self._applied.advance(entry.index)
+            return position + 1
+        if isinstance(content, CreateDatabaseEntry):
+            await self._changes.create_database(entry.index, content)
+            self._applied.advance(entry.index)
+            return position + 1
+        if isinstance(content, DropDatabaseEntry):
+            self._changes.drop_database(entry.index, content)
+            self._applied.advance(entry.index)
+            return position + 1
+        if isinstance(content, QuotaEntry):
+            self._changes.set_quota(entry.index, content)
+            self._applied.advance(entry.index)
+            return position + 1
+        if hosted is not None:  # pragma: no branch - concurrent drop
+            await hosted.discard_partial_transaction()
+        return await self._inject(entries, position, content)
+
+    async def replay_into(self, hosted: HostedDatabase, first: int) -> None:
+        """Replay the log from index ``first`` into one database whose file was just repaired.
+
+        The other databases have already applied these entries. The caller holds the apply lock.
+        """
+        number = hosted.record.creation_index
+        first = max(first, self._storage.first_index())  # earlier parts came in a snapshot
+        while first <= self._applied.index:
+            run = self._storage.entries(first, self._applied.index + 1, _REPLAY_READ_BYTES)
+            for entry in run:
+                if entry.kind is not EntryKind.NORMAL:  # pragma: no cover - interleaved entries
+                    continue
+                # Not covered: interleaved entries.
+                if entry.data and codec.database_id_of(entry.data) != number:  # pragma: no cover
+                    continue
+                content = codec.decode(entry.data)
+                if isinstance(content, TransactionPartEntry):
+                    await self._apply_part(entry, content)
+                    continue
+                await hosted.discard_partial_transaction()
+                if isinstance(content, FramesEntry):
+                    await self._inject([entry], 0, content)
+            first = run[-1].index + 1
+
+    def _advance(self, index: int) -> None:
+        if index > self._applied.index:  # false during ``replay_into``
+            self._applied.advance(index)
+
+    async def _apply_part(self, entry: Entry, part: TransactionPartEntry) -> None:
+        """Apply one part of a multi-part transaction. The last part makes all its pages visible.
+
+        The log is retained from the first part until the database file contains the whole
+        transaction, so a restart finds every part regardless of the database's base.
+        """
+        hosted = self._databases.find_by_creation_index(part.content.database_id)
+        if hosted is None:  # pragma: no cover - inconsistent log
+            raise InvariantBroken(detail=f"entry {entry.index} is for a database that is no more")
+        if part.number == 0:
+            await hosted.discard_partial_transaction()
+            hosted.partial_indexes = [] if part.total else None
+        unfinished, index = hosted.partial_indexes, entry.index
+        # Not covered: inconsistent log.
+        if unfinished is not None and len(unfinished) != part.number:  # pragma: no cover
+            raise InvariantBroken(detail=f"entry {index} is not the next part of a transaction")
+        if part.number + 1 >= part.total:
+            if part.total and index > hosted.base_index:
+                await self._apply_last_part(hosted, entry, part)
+            elif part.total:
+                hosted.skip_checkpointed_entry(index, part.content)
+            hosted.partial_indexes = None
+            self._advance(index)
+            return
+        if unfinished is not None:  # otherwise the first part is trimmed, and the file has them all
+            unfinished.append(index)
+            # Skip pages that this member executed itself or is about to roll back.
+            if index > hosted.base_index and not (
+                hosted.db.has_speculation or hosted.is_rolling_back
+            ):
+                await self._inject_parts(hosted, unfinished)
+        self._advance(index)
+
+    async def _apply_last_part(
+        self, hosted: HostedDatabase, entry: Entry, part: TransactionPartEntry
+    ) -> None:
+        if hosted.partial_indexes is None:  # pragma: no cover - inconsistent log
+            raise CorruptFile(
+                path=hosted.db.path,
+                detail=f"it lacks the transaction that ends with entry {entry.index}, and the log "
+                "begins within that: they are copies of different times",
+            )
+        await self._inject([entry], 0, part.content)
+        self._checkpointer.request_checkpoint()
+
+    async def _inject_parts(self, hosted: HostedDatabase, unfinished: list[int]) -> None:
+        """Inject the parts of a transaction that are not in the WAL yet, usually the newest."""
+        while (number := hosted.db.staged_batches) < len(unfinished):
+            await self._databases.wait_for_overflow_space()
+            data = read_part(unfinished[number], hosted.snapshot_parts, self._storage)
+            part = codec.decode(data)
+            assert isinstance(part, TransactionPartEntry)
+            await hosted.inject_part(part.content.frames)
+
+    async def _inject(
+        self,
+        entries: Sequence[Entry],
+        position: int,
+        first: FramesEntry,
+    ) -> int:
+        hosted = self._databases.find_by_creation_index(first.database_id)
+        if hosted is None:  # pragma: no cover - inconsistent log
+            raise InvariantBroken(
+                detail=f"entry {entries[position].index} is for database {first.database_id}, "
+                "which does not exist here"
+            )
+        self._leadership.stop_speculation(hosted)
+        self.own_proposals.clear()  # these are from an earlier term and keep databases in memory
+        if hosted.is_rolling_back:
+            await hosted.wait_for_rollback()
+        if has_deltas(first.frames):
+            self._leadership.deltas_format_gate.is_format_in_use = True
+        run = self._collect_run(entries, position, hosted, first)
+        needed = [
+            (entry.index, content) for entry, content in run if entry.index > hosted.base_index
+        ]
+        if hosted.is_sql_open:
+            for _, content in needed:
+                hosted.machine.before_apply(content.metadata)
+        if hosted.partial_indexes is not None:
+            await self._inject_parts(hosted, hosted.partial_indexes)
+        if needed:
+            await hosted.inject_frames(needed)
+        for entry, content in run:
+            self._advance(entry.index)
+            if entry.index <= hosted.base_index:
+                hosted.skip_checkpointed_entry(entry.index, content)
+            elif hosted.is_sql_open:
+                hosted.machine.on_applied(entry.index, content.metadata)
+        return position + len(run)
+
+    def _collect_run(
+        self,
+        entries: Sequence[Entry],
+        position: int,
+        hosted: HostedDatabase,
+        first: FramesEntry,
+    ) -> list[tuple[Entry, FramesEntry]]:
+        """Return the consecutive frames entries of one database, starting at ``position``.
+
+        Each entry is verified against its predecessor (invariant "exact prefix").
+        """
+        run: list[tuple[Entry, FramesEntry]] = []
+        content: EntryContent | None = first
+        previous, held_bytes = hosted.last_write_index, 0
+        for entry in entries[position : position + self._run_entries_max]:
+            if entry is not entries[position]:
+                if entry.kind is not EntryKind.NORMAL:
+                    break
+                content = codec.decode(entry.data)
+            if not isinstance(content, FramesEntry):
+                break
+            if content.database_id != hosted.record.creation_index:
+                break
+            if entry.index > hosted.base_index:
+                if not hosted.is_sql_open and content.previous_index > previous:
+                    # Replay starts at the file's base, but the log was trimmed for a newer base.
+                    raise CorruptFile(
+                        path=hosted.db.path,
+                        detail=f"it ends with entry {previous}, and the log goes on from "
+                        f"{content.previous_index}: they are copies of different times",
+                    )
+                hosted.verify_log_prefix(entry.index, content, entry.term, previous)
+                previous = entry.index
+            run.append((entry, content))
+            held_bytes += decode_cost_bytes(content.frames)
+            if held_bytes > self._run_bytes_max:  # small deltas can expand to many full pages
+                break
+        return run

@@ -1,0 +1,465 @@
+"""Checkpoints, which move pages from the virtual WALs into the files so the log can be trimmed.
+
+The order of steps follows from the invariants "replay before SQL", "durable base" and "manifest
+before trim":
+
+1. Sample the new base between two entries.
+2. Make a commit index that covers the base durable.
+3. Write the pages up to the base into the database file.
+4. Write the base file, then the manifest, and then trim the log.
+
+Writes continue during all of these steps. Databases are checkpointed one at a time; only a snapshot
+needs all of them at the same index.
+
+A checkpoint that lacks disk space is retried later. Until then its pages stay in the virtual WAL
+and in the log, and the other databases are checkpointed as usual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+
+from dqlite_py.errors import CopyRefused, CorruptFile, DiskFull, ReadersBusy
+from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.seams import Clock
+from dqlite_py.sqlite.database import CheckpointResult
+
+_RETRY_S = 0.05
+_MAX_RETRY_S = 0.25  # the longest backoff while readers keep a checkpoint incomplete
+_PAUSE_FACTOR = 4  # after running out of space, pause for this multiple of the attempt's duration
+_MAX_PAUSE_S = 10.0
+_FREEING_INTERVAL_S = 3.0  # between checkpoints that are made only to free disk space
+
+
+class Checkpointer:
+    """Decides when checkpoints are due, and runs them one at a time. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        databases: DatabaseSet,
+        changes: StateChanges,
+        leadership: Leadership,
+        driver: RaftDriver,
+    ) -> None:
+        self._databases = databases
+        self._applied = env.applied
+        self._changes = changes
+        self._leadership = leadership
+        self._driver = driver
+        self._limits = env.limits
+        self._tasks = env.tasks
+        self._clock = env.clock
+        self._counters = env.counters
+        self._requested = asyncio.Event()
+        self.snapshot_wanted = asyncio.Event()  # set while a member waits for a new snapshot
+        self._last_index = env.applied.index
+        self._held_bytes = 0  # checkpointed pages that readers keep in the WALs
+        self._copied_bytes = 0  # the size of the WALs when the current checkpoint began
+        self._failures = 0
+        self._primary_repeats = 0  # extra checkpoints of the primary database in this round
+        self._is_urgent = False  # a snapshot has waited too long for readers
+        self.lacks_space = False  # whether the last round of checkpoints ran out of disk space
+        self._may_apply = asyncio.Event()  # see ``wait_for_wal_capacity``
+        self._freed_index, self._freed_s = 0, -math.inf  # the last checkpoint made to free space
+        # Held during a checkpoint, and while a snapshot or copy needs the files to stay unchanged.
+        self.lock = asyncio.Lock()
+        self.completed_count = 0
+
+    def request_if_due(self) -> None:
+        """Request a checkpoint if the WALs or the log have grown enough, and enforce the hard
+        limit.
+        """
+        limits = self._limits
+        wal_bytes = self._databases.wal_bytes
+        if self._held_bytes:  # the next write frees these pages, so do not discount newer ones
+            saved_bytes = sum(one.db.checkpointed_wal_bytes for one in self._databases.hosted)
+            self._held_bytes = min(self._held_bytes, wal_bytes, saved_bytes)
+        self._copied_bytes = min(self._copied_bytes, wal_bytes)
+        if wal_bytes - self._held_bytes >= limits.wal_hard_limit_bytes:
+            self._databases.wal_capacity.clear()
+            self._requested.set()  # the current checkpoint may be cancelled, so request another
+            self._update_primary_capacity()
+        new_bytes = wal_bytes - max(self._held_bytes, self._copied_bytes)
+        due = new_bytes >= limits.wal_soft_limit_bytes
+        if due or self._applied.index - self._last_index >= limits.checkpoint_interval_entries:
+            self._requested.set()
+
+    def _update_primary_capacity(self) -> None:
+        """Give the primary database headroom beyond the hard limit, so SQL cannot block etcd.
+
+        The headroom is a third of the limit. A follower applies entries in order, so there the
+        headroom applies to all databases together.
+        """
+        databases, hard_bytes = self._databases, self._limits.wal_hard_limit_bytes
+        headroom_bytes, primary = hard_bytes // 3, databases.primary
+        has_capacity = primary is not None and primary.db.wal_bytes < headroom_bytes
+        if not self._leadership.term:
+            has_capacity = has_capacity and databases.wal_bytes < hard_bytes + headroom_bytes
+        if not has_capacity:
+            databases.primary_wal_capacity.clear()
+        elif not databases.primary_wal_capacity.is_set():
+            databases.primary_wal_capacity.set()
+            self._may_apply.set()
+            self._leadership.run_held_batches()
+
+    def request_checkpoint(self) -> None:
+        """Request a checkpoint regardless of the size of the WALs."""
+        self._requested.set()
+
+    def update_space_pressure(self, is_short: bool, applied_by_all: int) -> None:
+        """Record whether this member's disk is short of space. Cheap enough for every tick.
+
+        While space is short, checkpoints are frequent, and the log retains for other members only
+        the entries after ``applied_by_all``, the lowest applied index of all running members.
+        """
+        index = min(applied_by_all, self._applied.index)
+        self._changes.low_space_trim_index = index if is_short else 0
+        now_s = self._clock.now_s()
+        if is_short and index > self._freed_index and now_s - self._freed_s >= _FREEING_INTERVAL_S:
+            self._freed_index, self._freed_s = index, now_s
+            self._requested.set()
+
+    async def wait_for_wal_capacity(self) -> None:
+        """Wait until the virtual WALs may grow again, or until checkpoints lack disk space.
+
+        On a full disk a follower keeps applying, so that it reaches entries that free space, such
+        as a drop. ``has_memory_for`` limits its memory in that case.
+        """
+        while not (self._databases.primary_wal_capacity.is_set() or self.lacks_space):
+            self._may_apply.clear()
+            await self._may_apply.wait()
+
+    def has_memory_for(self, hosted: HostedDatabase | None) -> bool:
+        """Return whether a follower may inject more pages into a database.
+
+        This only limits memory while checkpoints lack disk space. All WALs together may then hold
+        twice the hard limit, and the primary database's WAL may always reach the hard limit.
+        """
+        hard_bytes = self._limits.wal_hard_limit_bytes
+        if not self.lacks_space or self._databases.wal_bytes < 2 * hard_bytes:
+            return True
+        return hosted is None or (
+            hosted.machine.has_derived_state and hosted.db.wal_bytes < hard_bytes
+        )
+
+    async def run(self) -> None:
+        """Run a round of checkpoints whenever one is requested, until cancelled."""
+        while True:
+            await self._requested.wait()
+            self._requested.clear()
+            began_s = self._clock.now_s()
+            try:
+                await self.checkpoint_all()
+            except CopyRefused:
+                taken_s = self._clock.now_s() - began_s
+                await asyncio.sleep(min(max(SPACE_RETRY_S, _PAUSE_FACTOR * taken_s), _MAX_PAUSE_S))
+                self._requested.set()
+
+    @asynccontextmanager
+    async def exclusive(self) -> AsyncIterator[None]:
+        """Hold ``lock``, so that no other task checkpoints or replaces the database files.
+
+        This first waits for the start-up replay, because an interrupted checkpoint may have left
+        pages in the files that are newer than their base. It waits without the lock, because the
+        replay may need a snapshot to be installed.
+        """
+        await self._changes.wait_for_replay()
+        async with self.lock:
+            yield
+
+    async def checkpoint_all(self) -> None:
+        """Checkpoint every database, up to at least the current applied index.
+
+        Raises CopyRefused if any of them lacks disk space.
+        """
+        done: list[HostedDatabase] = []
+        shortages: list[DiskFull] = []
+        while not await self._run_round(done, shortages):
+            self._failures += 1
+            await asyncio.sleep(min(_RETRY_S * self._failures, _MAX_RETRY_S))
+        self._failures = self._primary_repeats = 0
+        self.lacks_space = bool(shortages)
+        if shortages:
+            self._may_apply.set()
+            raise CopyRefused from shortages.pop()
+
+    async def _run_round(self, done: list[HostedDatabase], shortages: list[DiskFull]) -> bool:
+        """Checkpoint each database that is not in ``done``; trim the log once all are done.
+
+        Returns whether all are done. A database that lacks space counts as done, and its error is
+        added to ``shortages``.
+        """
+        async with self.exclusive():
+            index, complete = self._last_index, True
+            self._repeat_primary_if_due(done)
+            for hosted in list(self._databases.hosted):
+                if hosted in done or not (
+                    hosted.needs_checkpoint or hosted.machine.has_derived_state
+                ):
+                    await hosted.close_idle_connections()
+                    continue
+                try:
+                    new_base = await self.checkpoint([hosted])
+                except CorruptFile as error:
+                    # Not covered: tested on real servers.
+                    if not self._databases.try_repair(error):  # pragma: no cover
+                        raise
+                    done.append(hosted)  # its pages stay in the log for the replacement file
+                    hosted.db.spill_wal_to_disk()
+                    continue
+                except DiskFull as error:
+                    done.append(hosted)
+                    shortages.append(error)
+                    continue
+                if new_base is None:
+                    complete = False
+                else:
+                    done.append(hosted)
+                    index = new_base
+            if complete:
+                self._last_index = index
+                if not shortages or self._databases.wal_bytes < self._limits.wal_hard_limit_bytes:
+                    self._restore_wal_capacity()
+                # Trim under the lock, so that no snapshot is installed between base and manifest.
+                # Dropped databases count too: a replay needs their entries until their base moves.
+                try:
+                    await self._changes.trim_log(
+                        min([index, *map(_max_trim_index, self._databases.with_open_files)])
+                    )
+                except DiskFull as error:
+                    shortages.append(error)
+            return complete
+
+    def _repeat_primary_if_due(self, done: list[HostedDatabase]) -> None:
+        """Checkpoint the primary database again if readers of another one prolong the round."""
+        primary = self._databases.primary
+        if primary is not None and primary in done:
+            unsaved_bytes = primary.db.wal_bytes - primary.db.checkpointed_wal_bytes
+            if unsaved_bytes >= self._limits.wal_soft_limit_bytes:
+                done.remove(primary)
+                self._primary_repeats += 1
+
+    async def checkpoint_until_complete(
+        self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
+    ) -> int:
+        """Retry ``checkpoint`` until it completes, and return the new base.
+
+        Tenants' queries can delay it by at most ``max_reader_age_s``. Raises CopyRefused if the
+        disk is full.
+        """
+        urgent_s = self._clock.now_s() + self._limits.max_reader_age_s
+        try:
+            index = await self.checkpoint(databases, drained=drained)
+            while index is None:
+                await asyncio.sleep(_RETRY_S)
+                self._is_urgent = self._clock.now_s() > urgent_s
+                index = await self.checkpoint(databases, drained=drained)
+        except DiskFull as error:
+            raise CopyRefused from error
+        finally:
+            self._is_urgent = False
+        return index
+
+    def _select(self, databases: Sequence[HostedDatabase] | None) -> list[HostedDatabase]:
+        """Return those of ``databases`` that have not been dropped; all of them for None."""
+        return [one for one in self._databases.hosted if databases is None or one in databases]
+
+    def _restore_wal_capacity(self) -> None:
+        self._databases.wal_capacity.set()
+        self._databases.primary_wal_capacity.set()
+        self._may_apply.set()
+        self._leadership.run_held_batches()
+
+    async def checkpoint(
+        self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
+    ) -> int | None:
+        """Checkpoint the given databases, or all, at one index. Call it within ``exclusive``.
+
+        Returns the new base, which is durable, or None if readers kept a checkpoint from
+        completing. With ``drained``, it first waits for all batches in flight, so that every entry
+        after the base was made after this call. Raises DiskFull, but only after all threads have
+        stopped writing the files.
+        """
+        index, runs = await (self._drained_sample if drained else self._sample)(databases)
+        self._copied_bytes = self._databases.wal_bytes
+        # This covers every frame that will be written (invariant "replay before SQL").
+        await self._driver.store_commit(index)
+        for run in runs:
+            await run.hosted.open_connections()
+        for run in runs:
+            run.start(self._clock, self._databases.write_pending_base)
+        complete = await self._finish_all(runs)
+        if complete:
+            await self._free_wals(runs)
+            self.completed_count += 1
+            self._copied_bytes = 0
+            self._held_bytes = sum(one.db.checkpointed_wal_bytes for one in self._databases.hosted)
+        everything = complete and databases is None
+        if everything or self._databases.wal_bytes < self._limits.wal_hard_limit_bytes:
+            self._restore_wal_capacity()
+        elif not self._databases.wal_capacity.is_set():
+            self._update_primary_capacity()
+        return index if complete else None
+
+    async def _free_wals(self, runs: list[_DatabaseCheckpoint]) -> None:
+        """Free the checkpointed pages. At the hard limit, interrupt readers of any age."""
+        at_hard_limit = self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes
+        for run in runs:
+            await run.hosted.free_wal(
+                interrupt_after_s=0.0 if at_hard_limit else self._limits.max_reader_age_s,
+                insist=at_hard_limit,
+            )
+
+    async def _sample(
+        self, chosen: Sequence[HostedDatabase] | None
+    ) -> tuple[int, list[_DatabaseCheckpoint]]:
+        """Sample the new base, and each database's state, between two entries.
+
+        See invariant "durable base".
+        """
+        async with self._applied.lock:
+            index = self._applied.index
+            runs = [_DatabaseCheckpoint(hosted, index) for hosted in self._select(chosen)]
+        return index, [run for run in runs if run.hosted.needs_checkpoint]
+
+    async def _drained_sample(
+        self, chosen: Sequence[HostedDatabase] | None
+    ) -> tuple[int, list[_DatabaseCheckpoint]]:
+        """Like ``_sample``, but at a moment when no batch is executing or uncommitted.
+
+        A database that is created meanwhile executes nothing before the sample, and one that is
+        dropped is left out. Neither event restarts the wait, which could otherwise never end.
+        """
+        while True:
+            with self._leadership.pause_new_databases() as gates:
+                # The primary database has the most clients, so it is paused last.
+                for hosted in reversed(self._select(chosen)):
+                    gates.callback(self._leadership.pause_batches(hosted))
+                    await self.drain_database(hosted)
+                sample = await self._sample(chosen)
+                # Leadership may have been lost and regained meanwhile.
+                if not any(one.speculation or one.is_rolling_back for one in self._select(chosen)):
+                    return sample
+            await asyncio.sleep(_RETRY_S)
+
+    async def drain_database(self, hosted: HostedDatabase) -> None:
+        """Wait until a database has no executing or uncommitted batch.
+
+        A batch may need the acknowledgement of a member that is waiting for a snapshot, which in
+        turn waits for this method. To break that deadlock, the speculation is rolled back after an
+        election timeout. Its entries stay in the log, and its clients get an unknown outcome.
+        """
+        timeout_s = self._driver.election_timeout_s
+        pipeline = self._leadership.pipeline_of(hosted)
+        if pipeline is not None:  # pragma: no branch - narrows the type
+            drained = pipeline.wait_drained()
+            while not drained.done():
+                await asyncio.wait([drained], timeout=timeout_s)
+                if self.snapshot_wanted.is_set() and not drained.done():
+                    self._leadership.roll_back_speculation(hosted)
+        await hosted.wait_for_rollback()
+
+    def on_database_dropped(self, hosted: HostedDatabase, index: int) -> None:
+        """Close the database that was dropped at ``index``, as soon as its file is not in use."""
+        self._tasks.spawn(self._discard_when_possible(hosted, index))
+
+    async def _discard_when_possible(self, hosted: HostedDatabase, index: int) -> None:
+        await retry_while_disk_full(partial(self._discard, hosted, index))
+        if self._changes.low_space_trim_index:
+            self._freed_index = 0  # the log may have been retained for this database
+
+    async def _discard(self, hosted: HostedDatabase, index: int) -> None:
+        async with self.lock:  # a checkpoint or a snapshot may be using the file
+            await hosted.wait_for_rollback()
+            await self._driver.store_commit(index)  # a replay must not stop before the drop
+            await self._databases.close_dropped(hosted, index)
+
+    async def _finish_all(self, runs: list[_DatabaseCheckpoint]) -> bool:
+        complete, shortage = True, None
+        for run in runs:
+            try:
+                complete &= await self._finish(run)
+            except DiskFull as error:
+                shortage = error
+        if shortage is not None:
+            raise shortage
+        return complete
+
+    def _log_has_waited_too_long(self) -> bool:
+        """Return whether etcd's writes during this round add up to the hard limit of the WALs."""
+        limits = self._limits
+        return self._primary_repeats * limits.wal_soft_limit_bytes >= limits.wal_hard_limit_bytes
+
+    async def _finish(self, run: _DatabaseCheckpoint) -> bool:
+        assert run.future is not None
+        try:
+            # The shield keeps a cancellation from making the thread appear finished.
+            complete = (await asyncio.shield(run.future)).complete
+            self._counters.checkpoint_s.observe(run.taken_s)
+        except ReadersBusy:  # a rollback is running, or frames are being moved
+            return False  # pragma: no cover - concurrent rollback
+        if not complete:
+            # Readers hold old snapshots. Interrupt the oldest, and halve the allowed age after each
+            # failure. At the hard limit, also interrupt reads that were interrupted before.
+            patience_s = self._limits.max_reader_age_s / (1 << min(self._failures, 16))
+            # Not covered: stuck reader.
+            if self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes:  # pragma: no cover
+                patience_s = 0.0
+            elif self._is_urgent or self._log_has_waited_too_long():
+                run.hosted.suspend_tenant_reads()
+            run.hosted.db.interrupt_readers(patience_s)
+            return False
+        await self._databases.store_base(run.hosted, run.base)
+        return True
+
+
+def _max_trim_index(hosted: HostedDatabase) -> int:
+    """Return the highest index up to which this database allows the log to be trimmed."""
+    return hosted.first_needed_log_index - 1
+
+
+class _DatabaseCheckpoint:
+    """The checkpoint of one database. Create it between two entries: that fixes its new base."""
+
+    def __init__(self, hosted: HostedDatabase, index: int) -> None:
+        self.hosted = hosted
+        self.base = BaseIndex(
+            index, hosted.last_write_index, hosted.last_metadata
+        )  # valid once complete
+        self.taken_s = 0.0  # set when the checkpoint ends
+        self.future: asyncio.Future[CheckpointResult] | None = None
+        self._hold = hosted.db.pin_committed()
+        hosted.partial_indexes_at_base = list(hosted.partial_indexes or ())
+
+    def start(self, clock: Clock, confirm_base: Callable[[HostedDatabase], None]) -> None:
+        """Queue the checkpoint on the database's checkpoint thread.
+
+        ``confirm_base`` runs first; see ``DatabaseSet.write_pending_base``.
+        """
+        hosted = self.hosted
+
+        def job() -> CheckpointResult:
+            began_s = clock.now_s()
+            confirm_base(hosted)
+            save = partial(hosted.undo_file.save, hosted.durable_base_index)
+            result = hosted.db.checkpoint(end=self._hold.position, save=save)
+            if result.complete:
+                hosted.store_checksums(self.base)  # done here because the caller may be cancelled
+            self.taken_s = clock.now_s() - began_s
+            return result
+
+        self.future = self.hosted.checkpoint_worker.run(job)
+        # Retrieve the exception, because the caller may be cancelled or may fail on another run.
+        self.future.add_done_callback(lambda done: done.cancelled() or done.exception())

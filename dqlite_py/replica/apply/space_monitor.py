@@ -1,0 +1,180 @@
+"""Measurement of the local disk, and the exchange of free-space reports with the leader.
+
+The leader polls the members. Its request carries all reports and alarms that it has, so every
+member shows the same alarms, and a new leader starts with recent reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgpack
+
+from dqlite_py.errors import OutcomeUnknown, RequestRefused
+from dqlite_py.peers.contract import FeatureVersion
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.raft import RawNode, Role
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.free_space import SPACE_REPORT_CALL, SpaceReport
+from dqlite_py.replica.write.space_ledger import SpaceLedger
+
+SPACE_POLL_INTERVAL_S: Final = 1.0
+MAX_REPORT_AGE_S: Final = 5.0  # an older report is ignored and limits no write
+
+
+class SpaceMonitor:
+    """Keeps a ``SpaceLedger`` supplied with reports. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        transport: PeerTransport,
+        ledger: SpaceLedger,
+        measure: Callable[[], SpaceReport],
+        checkpointer: Checkpointer,
+    ) -> None:
+        """``measure`` returns this member's free-space report."""
+        self._env = env
+        self._raft = raft
+        self._transport = transport
+        self._ledger = ledger
+        self._measure = measure
+        self._checkpointer = checkpointer
+        # Each with the time of its measurement.
+        self._reports: dict[int, tuple[float, SpaceReport]] = {}
+        self._polling: set[int] = set()
+        self._leads = False
+        self._measured_s = self._alarms_heard_s = -math.inf
+        self._is_low = False  # the state that was last logged
+
+    def recent_reports(self) -> dict[int, SpaceReport]:
+        """Return the recent report of each member that has one."""
+        oldest_s = self._env.clock.now_s() - MAX_REPORT_AGE_S
+        return {key: report for key, (at_s, report) in self._reports.items() if at_s >= oldest_s}
+
+    def poll_if_due(self) -> None:
+        """Measure the disk and, on the leader, poll the members when due. Call this every tick."""
+        leads, now_s = self._raft.role is Role.LEADER, self._env.clock.now_s()
+        has_changed, self._leads = leads != self._leads, leads
+        if has_changed:
+            self._ledger.clear_charges()
+        # A follower measures when it is polled, which saves it a second measurement.
+        is_due = now_s - self._measured_s >= (
+            SPACE_POLL_INTERVAL_S if leads else 2 * SPACE_POLL_INTERVAL_S
+        )
+        if not (is_due or has_changed or self._ledger.needs_fresh_reports):
+            return
+        self._measure_local()
+        if leads:
+            self._poll(self._peers() - self._polling)
+        elif now_s - self._alarms_heard_s > MAX_REPORT_AGE_S:
+            self._ledger.set_alarms(frozenset())
+
+    def broadcast_alarms(self) -> None:
+        """Send changed alarms to the members at once, if this member leads."""
+        if self._raft.role is Role.LEADER:
+            self._poll(self._peers())
+
+    async def refresh_reports(self) -> None:
+        """Request a new report from every reachable member, and wait for the responses."""
+        self._measure_local()
+        await asyncio.gather(*map(self._call, sorted(self._peers())))
+
+    async def serve_report(self, payload: bytes) -> bytes:
+        """Store the leader's reports and alarms, and return the report of this member."""
+        term, full_members, rows, *_ = msgpack.unpackb(payload)
+        if term >= self._raft.term and self._raft.role is not Role.LEADER:
+            now_s = self._alarms_heard_s = self._env.clock.now_s()
+            self._reports = {
+                member_id: (now_s - age_s, SpaceReport.unpack(fields))
+                for member_id, age_s, fields in rows
+            }
+            self._ledger.set_alarms(frozenset(full_members))
+        return self._measure_local().encode()
+
+    def _peers(self) -> set[int]:
+        """Return the connected members whose version reports free space."""
+        introductions = self._transport.peer_infos()
+        return {
+            member_id
+            for member_id in self._transport.connected_peers()
+            if member_id in introductions
+            and introductions[member_id].protocol_version >= FeatureVersion.FREE_SPACE
+        }
+
+    def _poll(self, member_ids: set[int]) -> None:
+        for member_id in sorted(member_ids):
+            self._polling.add(member_id)
+            self._env.tasks.spawn(self._call(member_id))
+
+    async def _call(self, member_id: int) -> None:
+        now_s = self._env.clock.now_s()
+        rows = [(key, now_s - at_s, report) for key, (at_s, report) in self._reports.items()]
+        payload = msgpack.packb([self._raft.term, sorted(self._ledger.full_members), rows])
+        try:
+            with suppress(RequestRefused, OutcomeUnknown):  # its last report then expires
+                data = await self._transport.call(
+                    member_id, SPACE_REPORT_CALL, payload, MAX_REPORT_AGE_S
+                )
+                self._store(member_id, SpaceReport.unpack(msgpack.unpackb(data)))
+        finally:
+            self._polling.discard(member_id)
+
+    def _measure_local(self) -> SpaceReport:
+        report = self._measure()
+        self._measured_s = self._env.clock.now_s()
+        self._store(self._raft.id, report)
+        self._log_level(report)
+        self._shorten_log_if_short(report)
+        return report
+
+    def _shorten_log_if_short(self, report: SpaceReport) -> None:
+        """Let the checkpointer trim the log early if the retained entries could block writes.
+
+        An unreachable member would need a snapshot afterwards, so its entries are trimmed only as a
+        last resort.
+        """
+        applied = {key: each.applied_index for key, (_, each) in self._reports.items()}
+        if self._raft.role is Role.LEADER:  # members of older versions do not report
+            connected = self._transport.connected_peers() - applied.keys()
+            applied |= {
+                key: at.match for key, at in self._raft.progress.items() if key in connected
+            }
+        floor_bytes = report.floors.sql_bytes
+        all_present = all(each.id in applied for each in self._env.history.latest.catalog.members)
+        margin_bytes = self._env.limits.catch_up_bytes if all_present else floor_bytes // 4
+        is_short = report.available_bytes < floor_bytes + margin_bytes
+        self._checkpointer.update_space_pressure(is_short, min(applied.values()))
+
+    def _store(self, member_id: int, report: SpaceReport) -> None:
+        """Record a report, and bring the ledger up to date. Learners limit no write."""
+        self._reports[member_id] = self._env.clock.now_s(), report
+        recent = self.recent_reports()
+        self._reports = {key: self._reports[key] for key in recent}
+        voters = [each for each in self._env.history.latest.catalog.members if not each.is_learner]
+        self._ledger.update_from_reports(
+            (each, recent[each.id]) for each in voters if each.id in recent
+        )
+        if self._raft.role is Role.LEADER:
+            self._alarms_heard_s = self._env.clock.now_s()
+            self._ledger.update_alarms()
+
+    def _log_level(self, report: SpaceReport) -> None:
+        """Log once when this disk falls below the SQL floor, and once when it has recovered."""
+        floor_bytes = report.floors.sql_bytes
+        is_low = report.available_bytes < floor_bytes + self._is_low * (floor_bytes // 4)
+        if is_low == self._is_low:
+            return
+        self._is_low = is_low
+        fields = {"available_bytes": max(0, report.available_bytes), "floor_bytes": floor_bytes}
+        if is_low:
+            remedy = "delete data, or free space on this disk; see docs/disk-space.md"
+            self._env.log_warning("the disk is nearly full", fields | {"remedy": remedy})
+        else:
+            self._env.log_info("the disk has free space again", fields)

@@ -1,0 +1,254 @@
+"""The effects of committed entries on databases and members, and trimming of the log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
+from dqlite_py.journal import manifest as manifests
+from dqlite_py.journal.datadir import DataDir
+from dqlite_py.journal.manifest import LogManifest
+from dqlite_py.journal.raft_storage import LogCompaction, RaftStorage
+from dqlite_py.raft import ConfChange, Entry, RawNode, decode_conf_change
+from dqlite_py.replica.consensus.member_changes import apply_member_change, decode_change_context
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import CatalogVersion
+from dqlite_py.replica.core.entries import CreateDatabaseEntry, DropDatabaseEntry, QuotaEntry
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.network.peer_events import PeerEventHandler
+from dqlite_py.replica.storage.database_set import DatabaseSet, require_base_committed
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.write.leadership import Leadership
+
+MAX_ARCHIVER_RETENTION_BYTES: Final = 256 << 20  # of log retained for the log archiver
+
+
+class StateChanges:
+    """Applies catalog and membership changes, ends the start-up replay, and trims the log."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        databases: DatabaseSet,
+        storage: RaftStorage,
+        datadir: DataDir,
+        replay_target: int,
+    ) -> None:
+        """No SQL runs until ``replay_target`` is applied (invariant "replay before SQL")."""
+        self._env = env
+        self._raft = raft
+        self._databases = databases
+        self._storage = storage
+        self._datadir = datadir
+        self._replay_target = replay_target
+        self._manifest_index = env.history.latest.index
+        self.has_replayed = False  # whether all entries that were committed at start-up are applied
+        self._open_for_sql = asyncio.Event()
+        self.trim_count = 0
+        # The last index that the log archiver has stored. Later entries are retained for it.
+        self.archived_index: int | None = None
+        # While disk space is short, the index that all running members have applied; otherwise 0.
+        self.low_space_trim_index = 0
+        self.self_removed = asyncio.Event()  # set when this member is removed from the cluster
+
+    def connect(
+        self,
+        leadership: Leadership,
+        membership: MembershipChanger,
+        peers: PeerEventHandler,
+        *,
+        on_dropped: Callable[[HostedDatabase, int], None],
+        snapshot_floor: Callable[[], int | None],
+        discard_snapshot: Callable[[int], Awaitable[None]],
+    ) -> None:
+        """Set the components that react to changes. The callbacks lead to higher layers.
+
+        Args:
+            leadership: runs a pipeline for each open database.
+            membership: waits for the membership changes that it proposed.
+            peers: maintains the connections to the members.
+            on_dropped: closes a database that was dropped at the given index.
+            snapshot_floor: returns the index after which recipients of snapshots need the log.
+            discard_snapshot: deletes an incoming snapshot that the applied index has passed.
+        """
+        self._leadership = leadership
+        self._membership = membership
+        self._peers = peers
+        self._on_dropped = on_dropped
+        self._snapshot_floor = snapshot_floor
+        self._discard_snapshot = discard_snapshot
+
+    # --- databases --------------------------------------------------------------------------
+    async def create_database(self, index: int, entry: CreateDatabaseEntry) -> None:
+        """Create the database that the entry at ``index`` describes, and add it to the catalog."""
+        if self._databases.find_by_name(entry.name) is not None:  # pragma: no cover - defensive
+            raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
+        hosted = await self._databases.create(index, entry)
+        if not self.has_replayed:
+            require_base_committed(
+                self._datadir, entry.name, hosted.base_index, self._replay_target
+            )
+        catalog = self._env.history.latest.catalog.with_database(hosted.record)
+        self._env.history.push(index, conf_state=None, catalog=catalog)
+        if self.has_replayed:
+            await self.open_database(hosted)
+
+    def drop_database(self, index: int, entry: DropDatabaseEntry) -> None:
+        """Remove a database from the catalog. Its files are deleted later."""
+        hosted = self._databases.find_by_creation_index(entry.database_id)
+        if hosted is None:  # pragma: no cover - inconsistent log
+            raise InvariantBroken(
+                detail=f"entry {index} drops {entry.database_id}, which is no more"
+            )
+        self._databases.mark_dropped(hosted)
+        catalog = self._env.history.latest.catalog.without_database(entry.database_id)
+        self._env.history.push(index, conf_state=None, catalog=catalog)
+        self._leadership.detach_database(hosted)
+        self._on_dropped(hosted, index)
+
+    def set_quota(self, index: int, entry: QuotaEntry) -> None:
+        """Apply a change of a database's size quota."""
+        hosted = self._databases.find_by_creation_index(entry.database_id)
+        if hosted is None:  # pragma: no cover - inconsistent log
+            raise InvariantBroken(
+                detail=f"entry {index} is for {entry.database_id}, which is no more"
+            )
+        hosted.set_quota(entry.quota_bytes)
+        catalog = self._env.history.latest.catalog.with_quota(entry.database_id, entry.quota_bytes)
+        self._env.history.push(index, conf_state=None, catalog=catalog)
+
+    async def wait_for_replay(self) -> None:
+        """Wait until the start-up replay has finished and the databases are open for SQL.
+
+        Checkpoints wait for this too, because SQLite performs them.
+        """
+        await self._open_for_sql.wait()
+
+    async def finish_replay_if_done(self) -> None:
+        """Open the databases for SQL once all entries committed at start-up are applied.
+
+        See invariant "replay before SQL".
+        """
+        if self.has_replayed or self._env.applied.index < self._replay_target:
+            return
+        self.has_replayed = True
+        for hosted in self._databases.hosted:
+            await self.open_database(hosted)
+        self._open_for_sql.set()
+
+    async def open_database(self, hosted: HostedDatabase, start_index: int = 0) -> None:
+        """Open a fully replayed database for SQL, and give it a write pipeline."""
+        try:
+            await hosted.open_sql()
+            if hosted.machine.has_derived_state:
+                hosted.db.read_inline(hosted.machine.reload_state)
+        except CorruptFile as error:
+            if not self._databases.try_repair(error):  # pragma: no cover - tested on real servers
+                raise
+            return  # the repair will open the replacement file
+        self._leadership.attach_database(hosted, start_index)
+
+    # --- members ----------------------------------------------------------------------------
+    def apply_conf_change(self, entry: Entry) -> None:
+        """Apply a committed membership change to the Raft core, the catalog and the transport."""
+        change = decode_conf_change(entry)
+        conf_state = self._raft.apply_conf_change(change, index=entry.index)
+        catalog = self._env.history.latest.catalog
+        request_id = b""
+        if isinstance(change, ConfChange):
+            context = decode_change_context(change.context)
+            request_id = context.request_id
+            catalog = apply_member_change(catalog, change, context)
+        if len(catalog.members) > len(self._env.history.latest.catalog.members):
+            self._leadership.stamper.member_added(entry.index)
+        learners = set(conf_state.learners) | set(conf_state.learners_next)
+        members = tuple(replace(m, is_learner=m.id in learners) for m in catalog.members)
+        catalog = replace(catalog, members=members)
+        self._env.history.push(entry.index, conf_state=conf_state, catalog=catalog)
+        self._peers.members_changed()
+        self._leadership.update_format_gates()
+        if request_id:
+            self._membership.on_change_applied(request_id)
+        if self._env.member_id in catalog.removed_member_ids:
+            self.self_removed.set()
+
+    def reset_to_snapshot(self, version: CatalogVersion) -> None:
+        """Continue from the catalog of a snapshot that has just been installed."""
+        self._env.history.reset(version)
+        self._leadership.stamper.reset(version)
+        self._manifest_index = version.index
+        self.has_replayed = True  # the snapshot may have arrived during the replay
+        self._open_for_sql.set()
+        self._peers.members_changed()
+        primary = self._databases.primary
+        if primary is not None:  # pragma: no branch - no database yet
+            primary.db.read_inline(primary.machine.reload_state)  # reload the counters from SQLite
+
+    # --- trimming the log -------------------------------------------------------------------------
+    async def trim_log(self, base: int) -> None:
+        """Trim the log up to ``base``, except for entries that followers or the archiver still
+        need.
+
+        ``base`` must be durable for every database. The manifest is written first (invariant
+        "manifest before trim"). The caller holds the checkpointer's lock, which excludes other
+        trims and snapshot installation. After DiskFull, either start of the log may be durable, and
+        the call may be retried.
+        """
+        await self._discard_snapshot(self._env.applied.index)
+        limits = self._env.limits
+        index = self._storage.retained_tail_start(
+            base, limits.catch_up_entries, limits.catch_up_bytes
+        )
+        index = max(index, min(base, self.low_space_trim_index))
+        index = min(index, self._raft.applied)  # a leader applies its own batches ahead of the core
+        floor = self._snapshot_floor()
+        if floor is not None:
+            index = min(index, floor)
+        if self.archived_index is not None:
+            oldest = self._storage.retained_tail_start(base, base, MAX_ARCHIVER_RETENTION_BYTES)
+            index = min(index, max(self.archived_index, oldest))
+        if index <= self._manifest_index:
+            return
+        version = self._env.history.version_at(index)
+        manifest = LogManifest(
+            generation=self._databases.generation,
+            index=index,
+            term=self._storage.term(index),
+            conf_state=version.conf_state,
+            payload=catalogs.encode(self._leadership.stamper.with_stamp_state(version.catalog)),
+        )
+        before = self._manifest_index
+        self._manifest_index = index  # set first, because the caller may be cancelled below
+        try:
+            await self.store_manifest(manifest)
+        except DiskFull:
+            self._manifest_index = before
+            raise
+        compacting = self._env.log_worker.run(lambda: self._storage.compact(manifest))
+        compacting.add_done_callback(self._compacted)
+        await asyncio.shield(compacting)
+        self._env.history.trim(index)
+        await self._databases.remove_obsolete_files(index)
+        self.trim_count += 1
+
+    def _compacted(self, done: asyncio.Future[LogCompaction]) -> None:
+        if not done.cancelled() and done.exception() is None:
+            self._env.file_worker.run(self._storage.publish_compact(done.result()))
+
+    async def store_manifest(self, manifest: LogManifest) -> None:
+        """Durably replace the manifest. Raises DiskFull."""
+        disk = self._storage.reserve.disk
+        await self._env.file_worker.run(lambda: manifests.store(disk, self._datadir.path, manifest))
+
+    async def restart_log(self, manifest: LogManifest) -> None:
+        """Durably restart the log after ``manifest``, waiting for disk space if necessary."""
+        install = partial(self._storage.install, manifest)
+        result = await retry_while_disk_full(lambda: self._env.log_worker.run(install))
+        self._env.file_worker.run(self._storage.publish_install(result))

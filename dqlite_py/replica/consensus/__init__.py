@@ -1,0 +1,1 @@
+"""The code that runs the Raft core against the disk and the clock."""

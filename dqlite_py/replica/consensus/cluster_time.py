@@ -1,0 +1,198 @@
+"""Cluster time: the wall-clock time on which a majority of the voters agree.
+
+Every clock is represented by its offset from the local monotonic clock. A jump of one wall clock,
+the local one included, therefore changes one vote and nothing else.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from dqlite_py.peers.contract import FeatureVersion
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core.env import ReplicaEnv
+
+CLOCK_TOLERANCE_S: Final = 1.0
+"""Clocks agree if they differ by at most this much."""
+
+_MAX_READING_AGE_S: Final = 5.0  # older readings of a peer's clock are ignored
+_VOTE_VALID_S: Final = 0.1
+_OWN_JUMP_S: Final = 0.001  # a larger jump of the local wall clock invalidates the cached vote
+_OWN_ATTEMPTS: Final = 3
+_WARN_AFTER_S: Final = 10.0
+
+
+class ClusterTimeReading(NamedTuple):
+    """The cluster time at one moment.
+
+    Attributes:
+        unix_s: the Unix time. If it is not reliable, this is the last reliable time plus the
+            monotonic time since, or the local wall clock if there has been no reliable time.
+        is_reliable: whether the clocks of a majority of the voters agree.
+        clock_steps: how often the reliable time has jumped by more than ``CLOCK_TOLERANCE_S``
+            against the monotonic clock, in either direction, since this process started.
+        problem: why the time is not reliable, as a sentence; empty if it is reliable.
+    """
+
+    unix_s: float
+    is_reliable: bool
+    clock_steps: int
+    problem: str
+
+
+class ClockOffset(NamedTuple):
+    """A voter's wall clock minus the local monotonic clock, accurate to ``error_s`` either way."""
+
+    seconds: float
+    error_s: float
+    name: str
+
+
+def majority_clock_offset_s(offsets: Sequence[ClockOffset], voters: int) -> float | None:
+    """Return the median of the largest group of clocks that agree; None unless it is a majority.
+
+    Of two groups of one size, the one with the smaller spread wins.
+    """
+    best: list[float] = []
+    for first in offsets:
+        # Every group of clocks that agree has a member with the lowest upper bound.
+        edge_s = first.seconds + first.error_s
+        group = sorted(
+            offset.seconds
+            for offset in offsets
+            if offset.seconds + offset.error_s >= edge_s
+            and offset.seconds - offset.error_s <= edge_s + CLOCK_TOLERANCE_S
+        )
+        if len(group) > len(best) or (
+            len(group) == len(best) and group[-1] - group[0] < best[-1] - best[0]
+        ):
+            best = group
+    if 2 * len(best) <= voters:
+        return None
+    # The module statistics would add to every server's memory and start time.
+    return (best[(len(best) - 1) // 2] + best[len(best) // 2]) / 2
+
+
+class ClusterTime:
+    """One member's view of the cluster time. Event loop only.
+
+    The result of a vote is cached for ``_VOTE_VALID_S``, unless the local wall clock jumps or the
+    vote failed.
+    """
+
+    def __init__(self, env: ReplicaEnv, transport: PeerTransport) -> None:
+        self._member_id = env.member_id
+        self._clock = env.clock
+        self._history = env.history
+        self._transport = transport
+        self._warn = env.log_warning
+        self._own_s = 0.0  # offset of the local wall clock at the last vote
+        self._agreed_s: float | None = None  # the last reliable offset
+        self._valid_until_s = -math.inf
+        self._steps = 0
+        self._disagreeing_since_s: float | None = None
+        self._has_warned = False
+
+    def read(self) -> ClusterTimeReading:
+        """Return the cluster time now."""
+        now_s = self._clock.now_s()
+        if (
+            now_s < self._valid_until_s
+            and abs(self._clock.wall_s() - now_s - self._own_s) <= _OWN_JUMP_S
+        ):
+            assert self._agreed_s is not None
+            return ClusterTimeReading(now_s + self._agreed_s, True, self._steps, "")
+        return self._vote()
+
+    def _vote(self) -> ClusterTimeReading:
+        now_s, self._own_s = self._read_own_clock()
+        voters = self._voters()
+        offsets = {voter.id: self._offset_of(voter, now_s) for voter in voters}
+        known = [offset for offset in offsets.values() if offset is not None]
+        agreed_s = majority_clock_offset_s(known, len(voters))
+        disagree = agreed_s is None and 2 * len(known) > len(voters)
+        if not disagree:
+            self._disagreeing_since_s, self._has_warned = None, False
+        if agreed_s is not None:
+            self._accept(agreed_s, now_s)
+            return ClusterTimeReading(now_s + agreed_s, True, self._steps, "")
+        self._valid_until_s = -math.inf
+        if disagree:
+            problem = _describe_disagreement(known, self._own_s)
+            self._warn_if_lasting(problem, now_s)
+        else:
+            problem = _describe_missing([one for one in voters if offsets[one.id] is None])
+        fallback_s = self._own_s if self._agreed_s is None else self._agreed_s
+        return ClusterTimeReading(now_s + fallback_s, False, self._steps, problem)
+
+    def _accept(self, agreed_s: float, now_s: float) -> None:
+        if self._agreed_s is not None and abs(agreed_s - self._agreed_s) > CLOCK_TOLERANCE_S:
+            self._steps += 1
+            self._warn("the cluster time jumped", {"by_s": round(agreed_s - self._agreed_s, 3)})
+        self._agreed_s, self._valid_until_s = agreed_s, now_s + _VOTE_VALID_S
+
+    def _warn_if_lasting(self, problem: str, now_s: float) -> None:
+        if self._disagreeing_since_s is None:
+            self._disagreeing_since_s = now_s
+        if not self._has_warned and now_s - self._disagreeing_since_s >= _WARN_AFTER_S:
+            self._has_warned = True
+            self._warn("writes get no reliable commit time", {"reason": problem})
+
+    def _read_own_clock(self) -> tuple[float, float]:
+        """Return the monotonic time and the offset of the wall clock from it.
+
+        A pause of the process between the two readings would look like a jump, so it is retried.
+        """
+        for _ in range(_OWN_ATTEMPTS):
+            before_s, wall_s, now_s = self._clock.now_s(), self._clock.wall_s(), self._clock.now_s()
+            if now_s - before_s <= _OWN_JUMP_S:
+                break
+        return now_s, wall_s - now_s
+
+    def _voters(self) -> list[Member]:
+        """Return the voters, except those whose version is known to send no clock readings."""
+        introductions = self._transport.peer_infos()
+        older = {
+            peer
+            for peer, introduction in introductions.items()
+            if introduction.protocol_version < FeatureVersion.WALL_CLOCKS
+        }
+        members = self._history.latest.catalog.members
+        return [member for member in members if not member.is_learner and member.id not in older]
+
+    def _offset_of(self, voter: Member, now_s: float) -> ClockOffset | None:
+        """Return a voter's offset; None if there is no recent and precise reading of its clock."""
+        if voter.id == self._member_id:
+            return ClockOffset(self._own_s, 0.0, _name_of(voter))
+        clock = self._transport.wall_clock(voter.id)
+        if clock is None or now_s - clock.measured_at_s > _MAX_READING_AGE_S:
+            return None
+        error_s = (clock.max_offset_s - clock.min_offset_s) / 2
+        if error_s > CLOCK_TOLERANCE_S / 2:
+            return None
+        return ClockOffset(clock.min_offset_s + error_s, error_s, _name_of(voter))
+
+
+def _name_of(member: Member) -> str:
+    return member.name or f"{member.id:x}"
+
+
+def _describe_disagreement(offsets: Sequence[ClockOffset], own_s: float) -> str:
+    clocks = ", ".join(f"{offset.name} {offset.seconds - own_s:+.1f} s" for offset in offsets)
+    return (
+        f"No majority of the voters' clocks agree within {CLOCK_TOLERANCE_S:g} s (relative to this "
+        f"member: {clocks}). Synchronize the clocks, for example with NTP."
+    )
+
+
+def _describe_missing(voters: Sequence[Member]) -> str:
+    if not voters:
+        return "No voter reports its clock. Upgrade the voters to this version."
+    names = ", ".join(_name_of(voter) for voter in voters)
+    return (
+        f"The clocks of a majority of the voters are needed, but there is no recent reading from "
+        f"{names}. Check that these members are running and reachable."
+    )

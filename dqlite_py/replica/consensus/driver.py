@@ -1,0 +1,585 @@
+"""The Raft driver: the Ready loop that connects the Raft core to the log and the network.
+
+The core runs with asynchronous storage writes. Messages that do not depend on the local disk, such
+as a leader's appends and heartbeats, are sent immediately. Acknowledgements (append and vote
+responses, and a leader's acknowledgement of its own entries) are attached to a storage message, and
+are sent only after the fdatasync that covers it. Appends that queue up during one fdatasync share
+the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from dqlite_py.errors import DataOutOfStep, DiskFull, ServerStopped
+from dqlite_py.journal.log_writer import AppendBatch, LogWriteResult
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.raft import (
+    LOCAL_APPEND_THREAD,
+    LOCAL_APPLY_THREAD,
+    AcknowledgedEntriesLost,
+    CommittedEntryConflict,
+    EntryKind,
+    HardState,
+    Message,
+    MessageKind,
+    ProposalDropped,
+    RaftError,
+    RawNode,
+    Ready,
+    Role,
+)
+from dqlite_py.replica.consensus.commit_pacing import ApplyBatcher, CommitNotifier
+from dqlite_py.replica.consensus.driver_ports import (
+    ApplierPort,
+    ReadIndexListener,
+    RoleObserver,
+    SnapshotInstallerPort,
+    SnapshotSenderPort,
+)
+from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
+from dqlite_py.replica.consensus.member_changes import (
+    has_member_change,
+    may_remove_member,
+    uncommitted_removal_indexes,
+)
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
+
+if TYPE_CHECKING:
+    from dqlite_py.peers.transport import PeerTransport
+    from dqlite_py.replica.consensus.commit_stamps import CommitStamper
+    from dqlite_py.replica.storage.hosted_database import HostedDatabase
+
+
+_HEARTBEAT: Final = MessageKind.HEARTBEAT
+# Ignored while the log is full: each would queue a write, or make this member the leader.
+_NEED_THE_LOG: Final = frozenset(
+    MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW")
+)
+_MAX_ROUNDS_PER_ITERATION: Final = 4
+_MAX_DURABLE_COMMIT_LAG: Final = (
+    32  # in entries; beyond this, an append also writes the commit index
+)
+
+
+class RaftDriver:
+    """Feeds inputs to the Raft core, and writes, sends and applies its outputs. Event loop only."""
+
+    def __init__(self, env: ReplicaEnv, raft: RawNode, storage: RaftStorage) -> None:
+        self._raft = raft
+        self._member_id = env.member_id
+        self._clock = env.clock
+        self._storage = storage
+        self._worker = env.log_worker
+        self._log_dispatcher = LogWriteDispatcher(storage, env.log_worker, env.clock, env.limits)
+        self._tasks = env.tasks
+        self._tick_interval_s = env.limits.tick_interval_s
+        self._commit_notifier = CommitNotifier(
+            self.broadcast_commit, env.limits.commit_notify_delay_s
+        )
+        self._apply_batcher = ApplyBatcher(env.applied, env.limits.apply_delay_s)
+        self.on_heartbeat: Callable[[], None] | None = None  # called before the core sees it
+        self.stamper: CommitStamper  # set only on a server; a witness proposes nothing
+        self._has_outputs = False  # the core may have outputs
+        self._scheduled = False  # a callback will process them
+        self._is_deferred = False  # processing waits until responses to clients have been sent
+        self._processing = False
+        self._stopped = False
+        self._role_may_have_changed = True  # the role, the term or the leader
+        self._appends: list[Message] = []
+        self._writing = False
+        self.is_log_full = False  # a log write ran out of space and is being retried
+        self._hard_state = storage.initial_state()[0]
+        self._commit = self.durable_commit = self._hard_state.commit
+        # The indexes of member removals that are not durably known to be committed, oldest first,
+        # and the last message to each member in which the commit of the oldest was withheld.
+        self._removals = uncommitted_removal_indexes(storage, self.durable_commit)
+        self._withheld: dict[int, Message] = {}
+        self._log_advanced: asyncio.Future[None] | None = None  # done after the next log write
+
+    def connect(
+        self,
+        transport: PeerTransport,
+        applier: ApplierPort,
+        leadership: RoleObserver,
+        barrier: ReadIndexListener,
+        snapshots: SnapshotSenderPort,
+        installer: SnapshotInstallerPort,
+    ) -> None:
+        """Set the components that receive the Raft core's outputs."""
+        self._transport = transport
+        self._applier = applier
+        self._leadership = leadership
+        self._barrier = barrier
+        self._snapshots = snapshots
+        self._installer = installer
+        self._apply_batcher.applier = applier
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether the Raft core has the leader role. The member may not be serving writes yet."""
+        return self._raft.role is Role.LEADER
+
+    @property
+    def election_timeout_s(self) -> float:
+        """The current minimum time without a leader after which this member campaigns."""
+        return self._raft.election_tick * self._tick_interval_s
+
+    # --- inputs -----------------------------------------------------------------------------
+    def schedule_outputs(self) -> None:
+        """Process the core's outputs soon, once for all inputs of this event loop iteration."""
+        self._has_outputs = True
+        if not (self._scheduled or self._processing or self._stopped):
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._process_scheduled)
+
+    def step(self, message: Message) -> None:
+        """Pass a peer's message to the core. Call ``process_outputs`` in the same loop iteration.
+
+        The replica stops if the message shows that this member's data has diverged from the
+        cluster's.
+        """
+        if self._stopped or (self.is_log_full and message.kind in _NEED_THE_LOG):
+            return
+        if message.kind is _HEARTBEAT and self.on_heartbeat is not None:
+            self.on_heartbeat()
+        self._has_outputs = True
+        try:
+            self._raft.step(message)
+        except (AcknowledgedEntriesLost, CommittedEntryConflict) as error:
+            self._fail(divergence_error(self._member_id, error))
+
+    def propose(self, term: int, data: bytes, hosted: HostedDatabase | None = None) -> int | None:
+        """Stamp an entry, append it and send it to the followers; return its index.
+
+        Returns None unless this member is the leader in exactly ``term`` and accepts proposals.
+        ``hosted`` is the database whose virtual WAL already has the entry's pages. Call
+        ``schedule_outputs`` or ``process_outputs`` in the same event loop iteration.
+        """
+        raft = self._raft
+        if raft.role is not Role.LEADER or raft.term != term:
+            return None
+        try:
+            raft.propose([self.stamper.stamp(data)])
+        except ProposalDropped:
+            self.stamper.undo_stamp()
+            return None
+        self._has_outputs = True
+        for message in raft.take_append_messages():
+            self._send(message)
+            self._transport.flush()
+        index = raft.log.last
+        if hosted is not None:
+            self._applier.own_proposals.append((term, index, hosted))
+        return index
+
+    def begin_read_round(self, context: bytes) -> None:
+        """Start a ReadIndex round. Its result is delivered to the ``ReadBarrier``."""
+        try:
+            self._raft.read_index(context)
+        except RaftError as error:  # pragma: no cover - unexpected error
+            # In a callback, the event loop would only log the error.
+            self._tasks.fail(error)
+        self._has_outputs = True
+        self.process_outputs()
+
+    def report_snapshot(self, member_id: int, ok: bool) -> None:
+        """Report to the Raft core whether a snapshot transfer to a member succeeded."""
+        self._raft.report_snapshot(member_id, ok)
+        self.schedule_outputs()
+
+    def report_unreachable(self, member_id: int) -> None:
+        """Report lost messages to the core, which then probes the member instead of streaming."""
+        self._raft.report_unreachable(member_id)
+        self.schedule_outputs()
+
+    def tick(self) -> None:
+        """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
+        if self.is_leader or not self.is_log_full:  # a member that cannot append does not campaign
+            self._raft.tick(int(self._clock.wall_s()))
+        self._role_may_have_changed = True  # the core does not report an aborted transfer
+        self._has_outputs = True
+
+    def broadcast_commit(self) -> None:
+        """Send the commit index to the followers now, because one of them may be waiting for it."""
+        self._commit_notifier.cancel_notification()
+        for message in self._raft.take_commit_notices():
+            self._send(message)
+        self._transport.flush()
+
+    def stop(self) -> None:
+        """Stop the driver: ignore all further inputs and fail tasks that wait for the log."""
+        self._stopped = True
+        if self._log_advanced is not None:
+            self._log_advanced.set_exception(ServerStopped())
+            self._log_advanced.exception()  # mark it as retrieved, since there may be no waiter
+            self._log_advanced = None
+        self._commit_notifier.stop()
+        self._apply_batcher.stop()
+
+    # --- outputs ----------------------------------------------------------------------------
+    def _process_scheduled(self) -> None:
+        self._scheduled = False
+        self.process_outputs()
+
+    def process_outputs(self) -> None:
+        """Process the core's outputs now. A nested call leaves that to the outer one.
+
+        Calling this directly saves a put an event loop iteration, which costs about as much as the
+        put's own work.
+        """
+        if self._processing:
+            return
+        self._processing = True
+        raft, log = self._raft, self._raft.log
+        try:
+            for _ in range(_MAX_ROUNDS_PER_ITERATION):  # outputs may cause new inputs
+                if not self._has_outputs or self._stopped:
+                    break
+                self._has_outputs = False
+                if raft.role is Role.LEADER and log.committed > log.applied:
+                    resolved = self._applier.apply_own_proposals(raft.term, raft.commit)
+                    write_due = self._appends and not self._writing
+                    if resolved and log.last < log.offset_in_progress and not write_due:
+                        self._defer_until_responses_sent()
+                        return
+                self._process()
+        except Exception as error:  # pragma: no cover - unexpected error
+            self._fail(error)
+        finally:
+            self._processing = False
+        if self._has_outputs:
+            self.schedule_outputs()  # yield, or a single member could starve other tasks
+
+    def _defer_until_responses_sent(self) -> None:
+        """Defer the core's outputs by three event loop iterations, unless new inputs arrive.
+
+        A response is written to the client's socket at the end of an iteration: this one, the next
+        if a task must wake up first, or the one after if it is batched with other responses. Any
+        work before that would add to the client's latency.
+        """
+        self._has_outputs = True
+        if not self._is_deferred:
+            self._is_deferred = True
+            soon = asyncio.get_running_loop().call_soon
+            soon(soon, soon, self._process_deferred)
+
+    def _process_deferred(self) -> None:
+        self._is_deferred = False
+        self.process_outputs()
+
+    def _process(self) -> None:
+        raft = self._raft
+        if raft.has_ready():
+            self._handle_ready(raft.ready(writes_first=raft.role is not Role.LEADER))
+        elif self._appends:
+            self._write()
+        elif raft.has_unsent_commit:
+            self._commit_notifier.schedule_notification()
+        if self._role_may_have_changed:
+            self._role_may_have_changed = False
+            self._leadership.check_role()
+
+    def _handle_ready(self, ready: Ready) -> None:
+        """Carry out one Ready: send its messages, write its entries and apply what is committed."""
+        hard_state = ready.hard_state
+        if ready.soft_state is not None or (
+            hard_state is not None and hard_state.term != self._hard_state.term
+        ):
+            self._role_may_have_changed = True
+        applies: list[Message] = []
+        confirms_read = False
+        for message in ready.messages:
+            if message.to == LOCAL_APPEND_THREAD:
+                self._append(message)
+            elif message.to == LOCAL_APPLY_THREAD:
+                applies.append(message)
+            elif message.kind is MessageKind.SNAP:
+                self._snapshots.send(message)
+            else:
+                self._send(message)
+                confirms_read |= message.kind is MessageKind.READ_INDEX_RESP
+        for read in ready.read_states:
+            self._barrier.on_read_confirmed(read.context, read.index)
+        changes_members = bool(applies) and has_member_change(applies)
+        if changes_members or (confirms_read and self._raft.has_unsent_commit):
+            # A member that learns of its own removal stops, so all others must learn the commit
+            # first. And a follower's read waits until the follower has applied the read index.
+            self.broadcast_commit()
+        self._transport.flush()
+        if self._appends:
+            self._write()
+        follows = self._raft.role is not Role.LEADER
+        if ready.entries and follows:
+            self._has_outputs = True  # committed entries have not been fetched yet
+        if applies:
+            more_expected = follows and self._raft.log.last > ready.committed_entries[-1].index
+            # Never delay a membership change: a member cannot campaign until it is applied.
+            self._apply_batcher.add(applies, more_expected=more_expected and not changes_members)
+        if not follows:
+            (
+                self._commit_notifier.schedule_notification
+                if self._raft.has_unsent_commit
+                else self._commit_notifier.cancel_notification
+            )()
+
+    def _append(self, message: Message) -> None:
+        """Queue a storage message for the next write, unless it only raises the commit index."""
+        for entry in message.entries:
+            while self._removals and self._removals[-1] >= entry.index:
+                self._removals.pop()  # this entry overwrites the removal
+            if entry.kind is not EntryKind.NORMAL and may_remove_member(entry):
+                self._removals.append(entry.index)
+        known = self._hard_state
+        if (
+            message.entries
+            or self._appends
+            or message.responses
+            or message.snapshot is not None
+            or (message.term, message.vote) != (known.term, known.vote)
+        ):
+            self._appends.append(message)
+        else:
+            self._commit = max(self._commit, message.commit)
+
+    def _send(self, message: Message) -> None:
+        """Send a message, but withhold the commit of a removal until that is durable locally.
+
+        The removed member stops when it learns of the commit. If this member then crashed and
+        forgot the commit, it would wait forever for the removed member's vote in a cluster of two.
+        """
+        if self._removals and message.commit >= self._removals[0]:
+            self._withheld[message.to] = message
+            message = replace(message, commit=self._removals[0] - 1)
+        self._transport.send(message, soon=False)
+
+    def _on_commit_durable(self, index: int) -> None:
+        """Record a new durable commit index, and resend the messages in which it was withheld."""
+        self.durable_commit = max(self.durable_commit, index)
+        while self._removals and self._removals[0] <= self.durable_commit:
+            self._removals.pop(0)
+        withheld, self._withheld = self._withheld, {}
+        for message in withheld.values():
+            self._send(message)
+        self.broadcast_commit()
+
+    # --- the log ----------------------------------------------------------------------------
+    def _write(self) -> None:
+        if self._writing or not self._appends:
+            return
+        messages, self._appends = self._appends, []
+        for position, message in enumerate(messages):
+            if message.snapshot is not None:
+                # Messages before a snapshot are written first, and those after it wait for it.
+                self._appends = messages[position + 1 :] if position == 0 else messages[position:]
+                if position == 0:
+                    self._writing = True
+                    self._tasks.spawn(self._install(message))
+                    return
+                messages = messages[:position]
+                break
+        batches = [batch for message in messages if (batch := self._batch(message)) is not None]
+        if not batches:
+            self._acknowledge(messages)
+            return
+        self._submit(messages, batches)
+
+    def _submit(self, messages: list[Message], batches: list[AppendBatch]) -> None:
+        self._writing = True
+        # A quorum can commit without the leader's disk, so a slow write must not block its loop.
+        force_thread = self.is_leader and len(self._raft.configuration.voters.ids) > 1
+        future = self._log_dispatcher.write(batches, force_thread=force_thread)
+        if future.done():  # written inline, so acknowledge without waiting for the next iteration
+            self._on_write_done(messages, batches, future)
+        else:
+            future.add_done_callback(partial(self._on_write_done, messages, batches))
+
+    def _batch(self, message: Message) -> AppendBatch | None:
+        """Return the log write that ``message`` requires, or None if it requires none yet.
+
+        A new commit index alone is not worth a disk write. The stored value is a lower bound that
+        is occasionally written along with entries, and a checkpoint makes it durable first
+        (invariant "replay before SQL").
+        """
+        known = self._hard_state
+        self._commit = max(self._commit, message.commit)
+        term, vote = (message.term, message.vote) if message.term else (known.term, known.vote)
+        elects = term != known.term or vote != known.vote
+        if elects or (message.entries and self._commit - known.commit >= _MAX_DURABLE_COMMIT_LAG):
+            known = self._hard_state = HardState(term, vote, self._commit)
+            return AppendBatch(entries=message.entries, hard_state=known)
+        return AppendBatch(entries=message.entries) if message.entries else None
+
+    def _on_write_done(
+        self,
+        messages: list[Message],
+        batches: list[AppendBatch],
+        done: asyncio.Future[LogWriteResult],
+    ) -> None:
+        self.is_log_full = _lacks_space(done)
+        if self.is_log_full:  # ``_writing`` stays set, so that nothing overtakes these batches
+            self._wake_waiters()
+            self._tasks.spawn(self._submit_later(messages, batches))
+            return
+        self._writing = False
+        result = self._result(done)
+        if result is None:
+            return
+        try:
+            self._acknowledge(messages, result)
+        except Exception as failure:  # pragma: no cover - unexpected error
+            self._fail(failure)
+
+    async def _submit_later(self, messages: list[Message], batches: list[AppendBatch]) -> None:
+        await asyncio.sleep(SPACE_RETRY_S)
+        if not self._stopped:
+            self._submit(messages, batches)
+
+    def _wake_waiters(self) -> None:
+        if self._log_advanced is not None:
+            self._log_advanced.set_result(None)
+            self._log_advanced = None
+
+    def _result(self, done: asyncio.Future[LogWriteResult]) -> LogWriteResult | None:
+        """Return the result of a log write; None if the write failed or the driver has stopped."""
+        if done.cancelled():  # pragma: no cover - shutdown race
+            return None
+        error = done.exception()  # retrieve it even after a stop, or asyncio logs it
+        if self._stopped:
+            return None
+        if error is not None:
+            self._fail(error)
+            return None
+        return done.result()
+
+    def _fail(self, error: BaseException) -> None:
+        """Stop the driver immediately, and fail the replica.
+
+        If the driver ran until the replica's tasks ended, it would acknowledge a resent append,
+        because the core believes that the entries are in the log.
+        """
+        self.stop()
+        self._tasks.abort(error)
+
+    def _acknowledge(self, messages: list[Message], result: LogWriteResult | None = None) -> None:
+        """Send the acknowledgements of durable ``messages``, first to peers, then to the core.
+
+        Peers come first because the leader is waiting. ``result`` is published before the local
+        core is stepped, since the core may then read the new entries.
+        """
+        others = False
+        for message in messages:
+            for response in message.responses:
+                if response.to != self._member_id:
+                    self._transport.send(response, soon=False)
+                    others = True
+        if others:
+            self._transport.flush()
+        if result is not None:
+            self._storage.publish(result)
+        for message in messages:
+            for response in message.responses:
+                if response.to == self._member_id:
+                    self._raft.step(response)
+        self._wake_waiters()
+        self._has_outputs = True
+        self.process_outputs()
+
+    async def _install(self, message: Message) -> None:
+        """Install a received snapshot, then acknowledge it (invariant "atomic snapshot")."""
+        known = self._hard_state
+        try:
+            if message.term and (message.term, message.vote) != (known.term, known.vote):
+                # Store only term and vote now. The commit index and entries follow the snapshot.
+                # Not covered: concurrent snapshot.
+                elected = HardState(message.term, message.vote, known.commit)  # pragma: no cover
+                self._hard_state = elected  # pragma: no cover
+                await self._store(AppendBatch(hard_state=elected))  # pragma: no cover
+            await self._installer.install(message)
+            assert message.snapshot is not None
+            self._on_commit_durable(message.snapshot.index)
+            batch = self._batch(message)
+            if batch is not None:
+                await self._store(batch)
+        except Exception as error:
+            self._fail(error)
+            return
+        self._writing = False
+        if not self._stopped:  # pragma: no branch - shutdown race
+            self._acknowledge([message])
+
+    async def _store(self, batch: AppendBatch) -> None:
+        result = await retry_while_disk_full(lambda: self._log_dispatcher.write([batch]))
+        self._storage.publish(result)
+
+    async def wait_durable(self, index: int, *, waits_for_space: bool = True) -> None:
+        """Wait until the local log is durable up to ``index``, which must be committed.
+
+        If ``waits_for_space`` is False, raises DiskFull while the log is full.
+        """
+        while self._raft.stable_commit < index:  # a quorum was faster than the local disk
+            if self._stopped:
+                raise ServerStopped
+            if self.is_log_full and not waits_for_space:
+                raise DiskFull(path="the log", detail=f"entry {index} is not written yet")
+            self._log_advanced = self._log_advanced or asyncio.get_running_loop().create_future()
+            await asyncio.shield(self._log_advanced)
+
+    async def make_commit_durable(self, index: int) -> None:
+        """Wait until the log up to ``index`` and a commit index that covers it are both durable.
+
+        ``index`` must be committed. On a full disk this waits for space.
+        """
+        await retry_while_disk_full(partial(self.store_commit, index))
+
+    async def store_commit(self, index: int) -> None:
+        """Like ``make_commit_durable``, but raise DiskFull instead of waiting for space."""
+        if self.durable_commit >= index:
+            return
+        await self.wait_durable(index, waits_for_space=False)
+        future = self._worker.run(lambda: self._storage.store_commit(index))
+        future.add_done_callback(partial(self._commit_stored, index))
+        await asyncio.shield(future)  # the write must be published even if the caller is cancelled
+
+    def _commit_stored(self, index: int, done: asyncio.Future[LogWriteResult]) -> None:
+        result = None if _lacks_space(done) else self._result(done)
+        if result is None:
+            return
+        try:
+            self._storage.publish(result)
+            self._on_commit_durable(index)
+        except Exception as failure:  # pragma: no cover - unexpected error
+            self._fail(failure)
+
+
+def _lacks_space(done: asyncio.Future[LogWriteResult]) -> bool:
+    return not done.cancelled() and isinstance(done.exception(), DiskFull)
+
+
+def divergence_error(
+    member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict
+) -> DataOutOfStep:
+    """Return the error that explains how this member's data diverged, and how to recover."""
+    if isinstance(error, AcknowledgedEntriesLost):
+        finding = (
+            "the data of this member is older than what it has told the others: it has "
+            f"acknowledged entry {error.acknowledged}, and its log ends at {error.last}; an older "
+            "copy was put back, or the disk has lost writes. Unless it also runs elsewhere, on "
+            "newer data,"
+        )
+    else:
+        finding = (
+            "this member has data that the cluster has lost: entries up to "
+            f"{error.committed} are committed here, and the others go on without those from "
+            f"{error.index} on, because older data was put back there; keep a copy of this data "
+            "directory, take from it what is needed (docs/limits.md), then"
+        )
+    return DataOutOfStep(
+        reason=f"{finding} remove this member ('dqlite-py member remove {member_id:x}'), empty its "
+        "data directory and start it again with --server"
+    )

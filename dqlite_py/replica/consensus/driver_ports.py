@@ -1,0 +1,51 @@
+"""The interfaces through which the Raft driver delivers its outputs to a server or a witness."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Protocol
+
+from dqlite_py.raft import Message
+
+if TYPE_CHECKING:
+    from dqlite_py.replica.storage.hosted_database import HostedDatabase
+
+
+class ApplierPort(Protocol):
+    """The receiver of committed entries: an ``EntryApplier`` or a witness."""
+
+    own_proposals: deque[tuple[int, int, HostedDatabase]]
+
+    def apply_own_proposals(self, term: int, index: int) -> bool:
+        """Apply this leader's own batches up to ``index``; return whether there were any."""
+
+    def submit(self, message: Message) -> None:
+        """Apply the committed entries in ``message``, then report that to the Raft core."""
+
+
+class RoleObserver(Protocol):
+    """A component that reacts to changes of the Raft role, term or leader."""
+
+    def check_role(self) -> None:
+        """React to the current role, term and leader, which may have changed."""
+
+
+class ReadIndexListener(Protocol):
+    """The receiver of the results of ReadIndex rounds."""
+
+    def on_read_confirmed(self, context: bytes, index: int) -> None:
+        """Release the reads of the round ``context`` as soon as ``index`` is applied."""
+
+
+class SnapshotSenderPort(Protocol):
+    """The component that transfers the snapshots which the Raft core wants to send."""
+
+    def send(self, message: Message) -> None:
+        """Transfer the snapshot's files, then send the Raft message itself."""
+
+
+class SnapshotInstallerPort(Protocol):
+    """The component that installs received snapshots."""
+
+    async def install(self, message: Message) -> None:
+        """Durably replace all local state by the snapshot in ``message``."""

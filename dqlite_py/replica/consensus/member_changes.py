@@ -1,0 +1,176 @@
+"""Membership changes as pure functions: their encoding, validation and effect on the catalog."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+import msgpack
+
+from dqlite_py.errors import (
+    MemberExists,
+    MemberNotEnoughStarted,
+    MemberNotFound,
+    MemberNotLearner,
+    PeerUrlExists,
+    TooManyLearners,
+    UnhealthyCluster,
+)
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, Message, decode_conf_change
+from dqlite_py.records import dataclass
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core.catalog import Catalog, pack_member, unpack_member
+
+COVERAGE_INCOMPLETE = b"lacks"  # a witness has trimmed entries that a server lacks
+COVERAGE_UNKNOWN = b"unknown"  # a witness does not know some server's match index
+_VERSION = 1
+# The limit on learners that wait for promotion. Each costs the leader periodic connection attempts,
+# but the limit is generous so that a server that never starts does not block others.
+_MAX_JOINING_LEARNERS = 32
+
+
+@dataclass(frozen=True, slots=True)
+class MemberChangeContext:
+    """The data that a membership-change entry carries in addition to Raft's ConfChange."""
+
+    request_id: bytes
+    member: Member | None
+    token_id: str
+
+
+def encode_change_context(context: MemberChangeContext) -> bytes:
+    """Serialize the context of a membership change for its log entry."""
+    member = pack_member(context.member) if context.member is not None else None
+    data: bytes = msgpack.packb([_VERSION, context.request_id, member, context.token_id])
+    return data
+
+
+def decode_change_context(data: bytes) -> MemberChangeContext:
+    """Parse the context of a membership change."""
+    _, request_id, member, token_id = msgpack.unpackb(data)
+    return MemberChangeContext(request_id, unpack_member(member) if member else None, token_id)
+
+
+def apply_member_change(
+    catalog: Catalog, change: ConfChange, context: MemberChangeContext
+) -> Catalog:
+    """Return the catalog after ``change``. The result is identical on every member."""
+    if change.kind is ConfChangeKind.REMOVE_NODE:
+        return catalog.without_member(change.node_id)
+    member = context.member
+    assert member is not None
+    if change.kind is ConfChangeKind.UPDATE_NODE:
+        known = catalog.member(change.node_id)
+        if known is None:
+            return catalog
+        # An update never changes these fields, and a leader of an older release omits them.
+        member = replace(
+            member,
+            stays_learner=known.stays_learner,
+            is_self_joined=known.is_self_joined,
+            is_witness=known.is_witness,
+        )
+    return catalog.with_member(member)
+
+
+def as_new_learner(member: Member) -> Member:
+    """Return the learner record with which a new member starts.
+
+    A member with a name is a server that is joining by itself, and will be promoted. A member
+    without a name was added in advance, and stays a learner if it was added as one.
+    """
+    joins = bool(member.name)
+    stays = member.is_learner and not joins
+    return replace(member, is_learner=True, stays_learner=stays, is_self_joined=joins)
+
+
+def validate_add(catalog: Catalog, member: Member, max_learners: int) -> None:
+    """Raise etcd's error if the new learner ``member`` must not be added.
+
+    ``max_learners`` limits only the learners that are not promoted automatically.
+    """
+    if catalog.member(member.id) is not None or member.id in catalog.removed_member_ids:
+        raise MemberExists
+    taken = {url for m in catalog.members for url in m.peer_urls}
+    if taken & set(member.peer_urls):
+        raise PeerUrlExists
+    alike = sum(m.is_learner and m.stays_learner is member.stays_learner for m in catalog.members)
+    if alike >= (max_learners if member.stays_learner else _MAX_JOINING_LEARNERS):
+        raise TooManyLearners
+
+
+def validate_promote(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> Member:
+    """Return the learner's record, or raise etcd's error if it must not be promoted."""
+    member = catalog.member(member_id)
+    if member is None:
+        raise MemberNotFound
+    if not member.is_learner:
+        raise MemberNotLearner
+    voters = [m for m in catalog.members if not m.is_learner]
+    _check_majority(
+        len(voters) + 1,
+        started=sum(_has_started(m) for m in voters) + 1,  # the learner has caught up
+        reachable=sum(reachable(m.id) for m in (*voters, member)),
+    )
+    return member
+
+
+def validate_remove(catalog: Catalog, member_id: int, reachable: Callable[[int], bool]) -> None:
+    """Raise etcd's error if the member must not be removed."""
+    member = catalog.member(member_id)
+    if member is None:
+        raise MemberNotFound
+    if member.is_learner:
+        return
+    rest = [m for m in catalog.members if not m.is_learner and m.id != member_id]
+    _check_majority(
+        len(rest),
+        started=sum(_has_started(m) for m in rest),
+        reachable=sum(reachable(m.id) for m in rest),
+    )
+
+
+def _check_majority(voters: int, *, started: int, reachable: int) -> None:
+    """Raise unless a majority of ``voters`` have started and are reachable."""
+    majority = voters // 2 + 1
+    if started < majority:
+        raise MemberNotEnoughStarted
+    if reachable < majority:
+        raise UnhealthyCluster
+
+
+def _has_started(member: Member) -> bool:
+    return bool(member.name)
+
+
+_SCAN_BYTES: Final = 4 << 20
+
+
+def has_member_change(applies: Sequence[Message]) -> bool:
+    """Return whether any of these committed entries is a membership change."""
+    for message in applies:
+        for entry in message.entries:
+            if entry.kind is not EntryKind.NORMAL:
+                return True
+    return False
+
+
+def may_remove_member(entry: Entry) -> bool:
+    """Return whether an entry may remove a member, which includes ending a joint configuration."""
+    if entry.kind is EntryKind.NORMAL:
+        return False
+    change = decode_conf_change(entry)
+    return not isinstance(change, ConfChange) or change.kind is ConfChangeKind.REMOVE_NODE
+
+
+def uncommitted_removal_indexes(storage: RaftStorage, commit: int) -> list[int]:
+    """Return the indexes of the entries after ``commit`` that may remove a member."""
+    first, end = max(commit + 1, storage.first_index()), storage.last_index() + 1
+    indexes = []
+    while first < end:
+        entries = storage.entries(first, end, _SCAN_BYTES)
+        indexes += [entry.index for entry in entries if may_remove_member(entry)]
+        first = entries[-1].index + 1
+    return indexes

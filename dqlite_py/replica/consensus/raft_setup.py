@@ -1,0 +1,52 @@
+"""The configuration and the log reader with which a member creates its Raft core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.raft import ConfState, Entry, HardState, RawNodeConfig, Snapshot
+from dqlite_py.replica.core.env import ReplicaEnv
+
+
+def raft_config(
+    env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = False
+) -> RawNodeConfig:
+    """Return the Raft configuration of a server or a witness."""
+    limits = env.limits
+    return RawNodeConfig(
+        id=env.member_id,
+        storage=log,
+        random=env.random,
+        election_tick=limits.election_ticks,
+        heartbeat_tick=1,
+        applied=env.applied.index,
+        async_storage_writes=True,
+        max_size_per_message_bytes=limits.max_message_bytes,
+        max_probe_bytes=16 << 10,
+        max_committed_bytes_per_ready=limits.max_applying_bytes,
+        max_inflight_messages=limits.max_appends_in_flight,
+        max_inflight_bytes=8 << 20,
+        defer_commit_notices=True,
+        check_quorum=True,
+        pre_vote=limits.pre_vote,
+        disable_proposal_forwarding=True,
+        step_down_on_removal=True,
+        is_witness=is_witness,
+    )
+
+
+class ReplicaLogReader:
+    """The Raft core's view of the log: ``RaftStorage`` plus a function that provides snapshots."""
+
+    def __init__(self, storage: RaftStorage, snapshot: Callable[[int], Snapshot]) -> None:
+        self._snapshot = snapshot
+        self.initial_state: Callable[[], tuple[HardState, ConfState]] = storage.initial_state
+        self.entries: Callable[[int, int, int], Sequence[Entry]] = storage.entries
+        self.term: Callable[[int], int] = storage.term
+        self.first_index: Callable[[], int] = storage.first_index
+        self.last_index: Callable[[], int] = storage.last_index
+
+    def snapshot(self, to: int) -> Snapshot:
+        """Return a snapshot for member ``to``, or raise SnapshotTemporarilyUnavailable."""
+        return self._snapshot(to)

@@ -1,0 +1,1 @@
+"""Copies of database files: snapshots, exports, and the detection and repair of damage."""

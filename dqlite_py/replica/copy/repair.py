@@ -1,0 +1,386 @@
+"""Online repair: a damaged database file is replaced by a copy from another member.
+
+The log and the vote of the affected member are intact, so it remains a member. It transfers
+leadership, serves the reads that it can, and retains its log from the moment of detection. The copy
+equals what the member's own checkpoint would have written at some index, and its own log provides
+everything after that. A member of an older release refuses the request for a copy, and the next
+member is tried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from datetime import UTC, datetime
+from functools import partial
+from hashlib import sha256
+from typing import Final
+
+import msgpack
+
+from dqlite_py.errors import (
+    ConnectionLost,
+    CorruptFile,
+    DamagedPage,
+    DatabaseNotFound,
+    DiskFull,
+    DqliteError,
+    NoSoundCopy,
+    OutcomeUnknown,
+    PeerFailed,
+    PeerUnreachable,
+    RequestRefused,
+    RequestTimeout,
+    SnapshotDamaged,
+)
+from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.journal.datadir import REPAIR_DIRECTORY
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.raft import RawNode, Role
+from dqlite_py.records import dataclass
+from dqlite_py.replica.apply.applier import EntryApplier
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.contract import DatabaseCopy
+from dqlite_py.replica.copy.export import DatabaseExporter
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.free_space import require_temporary_space
+from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.file_copy import copy_error_from, sync_periodically
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.vfs.checksums import StreamingChecksums
+
+_COPY_TIMEOUT_S: Final = 600.0  # for another member to copy the database
+_CATCH_UP_TIMEOUT_S: Final = 10.0  # for the source to catch up with the requester's log
+_CHUNK_TIMEOUT_S: Final = 15.0
+_RETRY_S: Final = 5.0
+_UNUSED_S: Final = 60.0  # an open copy is deleted after this long without a request
+_LEADERSHIP_POLL_S: Final = 0.5  # between checks whether this member has become leader again
+# These errors reveal nothing about the member's file. It may have stopped over its own damage.
+_NO_RESPONSE: Final = (ConnectionLost, PeerUnreachable, RequestTimeout)
+_RECURRENCE_WINDOW_S: Final = (
+    600.0  # corruption that recurs this soon after a repair is not the disk's fault
+)
+
+
+class RepairSource:
+    """Serves copies of local databases to members that repair theirs. Event loop only."""
+
+    def __init__(self, env: ReplicaEnv, databases: DatabaseSet, exporter: DatabaseExporter) -> None:
+        self._env = env
+        self._databases = databases
+        self._exporter = exporter
+        self._open: dict[int, tuple[DatabaseCopy, float]] = {}  # each with the time of its last use
+        self._number = 0
+
+    async def serve_begin(self, payload: bytes) -> bytes:
+        """Copy a database at the requested index or a later one, and return the copy's description.
+
+        Raises SnapshotDamaged if the local file is damaged too, or RequestTimeout if this member
+        does not reach the index in time.
+        """
+        creation_index, index = msgpack.unpackb(payload)
+        try:
+            async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
+                await self._env.applied.wait(index)
+        except TimeoutError:
+            raise RequestTimeout from None
+
+        def find() -> HostedDatabase:
+            hosted = self._databases.find_by_creation_index(creation_index)
+            if hosted is None:  # pragma: no cover - concurrent drop
+                raise DatabaseNotFound
+            return hosted
+
+        try:
+            with self._env.tasks.stop_on_fatal():
+                copy = await self._exporter.copy(find, for_member=True)
+        except CorruptFile as error:
+            raise SnapshotDamaged(detail=str(error)) from error
+        self._number += 1
+        self._open[self._number] = copy, self._env.clock.now_s()
+        self._env.tasks.spawn(self._forget_unused(self._number))
+        response = [self._number, copy.index, copy.last_write_index, copy.size_bytes, copy.sha256]
+        packed: bytes = msgpack.packb(response)
+        return packed
+
+    async def serve_chunk(self, payload: bytes) -> bytes:
+        """Return the chunk of a copy at an offset. At the end, close it and return no bytes."""
+        number, offset = msgpack.unpackb(payload)
+        if number not in self._open:  # pragma: no cover - timeout
+            raise PeerFailed(detail="the copy has been given up")
+        copy = self._open[number][0]
+        self._open[number] = copy, self._env.clock.now_s()
+        if offset < copy.size_bytes:
+            return await copy.read(offset)
+        self._close(number)
+        return b""
+
+    async def _forget_unused(self, number: int) -> None:
+        while number in self._open:
+            await asyncio.sleep(_UNUSED_S / 2)
+            if number in self._open and self._env.clock.now_s() - self._open[number][1] > _UNUSED_S:
+                self._close(number)
+
+    def _close(self, number: int) -> None:
+        self._open.pop(number)[0].close()
+
+
+@dataclass(slots=True)
+class FetchedDatabaseFile:
+    """Another member's database file, stored at ``path`` and complete up to ``base``."""
+
+    path: str
+    base: BaseIndex
+    checksums: StreamingChecksums
+
+
+class FileRepairer:
+    """Replaces damaged database files by copies from other members. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        storage: RaftStorage,
+        databases: DatabaseSet,
+        applier: EntryApplier,
+        changes: StateChanges,
+        checkpointer: Checkpointer,
+        leadership: Leadership,
+        membership: MembershipChanger,
+        driver: RaftDriver,
+        transport: PeerTransport,
+    ) -> None:
+        self._env = env
+        self._raft = raft
+        self._storage = storage
+        self._databases = databases
+        self._applier = applier
+        self._changes = changes
+        self._checkpointer = checkpointer
+        self._leadership = leadership
+        self._membership = membership
+        self._driver = driver
+        self._transport = transport
+        self._directory = f"{env.directory}/{REPAIR_DIRECTORY}"
+        self._repaired_s: dict[int, float] = {}  # the time of the last repair, by creation index
+        self._transfer_lock = asyncio.Lock()
+
+    def try_repair(self, error: CorruptFile) -> bool:
+        """Start repairing the database file that ``error`` names, unless a repair is running.
+
+        Returns False if a repair cannot help, because the path is not a database file or the same
+        corruption came back right after a repair. The caller must then treat the error as fatal.
+        """
+        hosted = self._databases.find_by_path(error.path)
+        if hosted is None:
+            return False
+        page = error.page if isinstance(error, DamagedPage) else 0
+        if page in hosted.damage.page_numbers:
+            return True
+        number = hosted.record.creation_index
+        repaired_s = self._repaired_s.get(number)
+        if (
+            not page
+            and repaired_s is not None
+            and self._env.clock.now_s() - repaired_s < _RECURRENCE_WINDOW_S
+        ):
+            return False  # pragma: no cover - rare corruption
+        first = not hosted.damage.page_numbers
+        hosted.damage.page_numbers.add(page)
+        self._env.counters.damaged_pages += 1
+        fields = {"file": error.path, "database": hosted.record.name, "page": page}
+        self._env.log_warning("database file damaged", fields | {"detail": error.detail})
+        if first:  # pragma: no branch - rare corruption
+            index = self._env.applied.index + 1
+            hosted.damage.retain_log_from = min([index, *(hosted.partial_indexes or ())])
+            self._env.tasks.spawn(self._repair(hosted, error, hosted.db.size_bytes))
+        return True
+
+    async def _transfer_leadership(self, tried: set[int]) -> bool:
+        """If this member leads, transfer leadership, preferably to a member not in ``tried``.
+
+        Returns True if a transfer was attempted and this member is still the leader.
+        """
+        async with self._transfer_lock:
+            if self._raft.role is not Role.LEADER:
+                return False
+            has_candidate = await self._membership.try_transfer_leadership(0, avoid=tried)
+            if has_candidate and self._raft.leader_id:
+                tried.add(self._raft.leader_id)
+            return has_candidate and self._raft.role is Role.LEADER
+
+    async def _avoid_leadership(self, hosted: HostedDatabase) -> None:
+        """Transfer leadership whenever this member regains it before the repair has finished.
+
+        Each other server is tried once, because one that hands leadership back may be damaged too.
+        """
+        tried = {self._raft.id}
+        servers = self._membership.other_server_ids
+        while hosted in self._databases.hosted and not tried.issuperset(servers()):
+            if await self._transfer_leadership(tried):
+                return  # each attempt blocks writes, and ``_repair`` retries periodically
+            await asyncio.sleep(_LEADERSHIP_POLL_S)
+
+    async def _repair(self, hosted: HostedDatabase, error: CorruptFile, size_bytes: int) -> None:
+        logged_reason, also_damaged = "", set[int]()  # members whose file is damaged too
+        self._env.tasks.spawn(self._avoid_leadership(hosted))
+        while hosted in self._databases.hosted:
+            await self._transfer_leadership(set())
+            # Try the leader last: it cannot checkpoint while it copies, which may block writes.
+            servers = self._transport.peer_ids() & self._membership.other_server_ids()
+            others = sorted(servers, key=lambda one: one == self._raft.leader_id)
+            refusals: list[DqliteError] = []
+            for member_id in others:
+                try:
+                    received = await self._fetch(member_id, hosted, size_bytes)
+                except (OutcomeUnknown, RequestRefused, DiskFull) as refusal:
+                    refusals.append(refusal)
+                    if isinstance(refusal, SnapshotDamaged) or (
+                        isinstance(refusal, RequestTimeout) and self._needs_our_snapshot(member_id)
+                    ):
+                        also_damaged.add(member_id)
+                    elif not isinstance(refusal, _NO_RESPONSE):  # it may have been repaired since
+                        also_damaged.discard(member_id)
+                    continue
+                await self._replace(hosted, received)
+                return await self._clean_up(hosted)
+            if also_damaged.issuperset(others):  # some of them may have stopped since
+                reason = (
+                    f"{error.path} is damaged ({error.detail}), and no other server has a whole "
+                    "one: restore the cluster from a snapshot (docs/recovery.md)"
+                )
+                hosted.mark_unrepairable()
+                return self._env.tasks.fail(NoSoundCopy(reason=reason))
+            reason = "; ".join(map(str, refusals))
+            if reason != logged_reason:
+                self._env.log_warning("no other member gives a copy yet", {"reason": reason})
+                logged_reason = reason
+            await asyncio.sleep(_RETRY_S)
+        return await self._clean_up(hosted)
+
+    async def _clean_up(self, hosted: HostedDatabase) -> None:
+        await retry_while_disk_full(
+            lambda: self._env.file_worker.run(partial(self._remove, hosted))
+        )
+
+    def _needs_our_snapshot(self, member_id: int) -> bool:
+        """Return whether a member needs a snapshot that this damaged leader cannot make."""
+        progress = self._raft.progress.get(member_id)
+        if progress is None or self._raft.role is not Role.LEADER:  # only a leader tracks progress
+            return False
+        return progress.match + 1 < self._storage.first_index()
+
+    # --- fetching the copy ------------------------------------------------------------------------
+    async def _fetch(
+        self, member_id: int, hosted: HostedDatabase, about_bytes: int
+    ) -> FetchedDatabaseFile:
+        """Download a database file from a member and verify its SHA-256."""
+        record, call = hosted.record, self._transport.call
+        path = f"{self._directory}/{record.file_name}"
+        # Check the space first, or the source would copy the whole file on every futile attempt.
+        await self._env.file_worker.run(partial(self._prepare, path, about_bytes))
+        request = msgpack.packb([record.creation_index, self._env.applied.index])
+        response = await call(member_id, "copy.begin", request, _COPY_TIMEOUT_S)
+        number, index, last_write_index, size_bytes, digest = msgpack.unpackb(response)
+        received = FetchedDatabaseFile(
+            path,
+            BaseIndex(index=index, last_write_index=last_write_index),
+            StreamingChecksums(record.page_size),
+        )
+        await self._env.file_worker.run(partial(self._prepare, path, size_bytes))
+        offset, hasher = 0, sha256()
+        while True:
+            request = msgpack.packb([number, offset])
+            data = await call(member_id, "copy.piece", request, _CHUNK_TIMEOUT_S)
+            if not data:
+                break
+            hasher.update(data)
+            await self._env.file_worker.run(partial(self._write, received, data, offset))
+            offset += len(data)
+        # Not covered: corrupted in transit.
+        if offset != size_bytes or hasher.digest() != digest:  # pragma: no cover
+            raise PeerFailed(detail=f"the copy of {record.name} has another SHA-256")
+        await self._env.file_worker.run(partial(self._sync, path))
+        return received
+
+    def _prepare(self, path: str, size_bytes: int) -> None:
+        self._env.file_disk.mkdir(self._directory)
+        if self._env.file_disk.exists(path):
+            self._env.file_disk.unlink(path)
+        try:
+            self._free_space_for(size_bytes)
+        except OSError as error:
+            raise copy_error_from(path, error) from error
+        self._env.file_disk.open(path, create=True).close()
+
+    def _free_space_for(self, size_bytes: int) -> None:
+        """Delete retained damaged files, oldest first, until a copy of this size fits."""
+        directory = self._databases.damaged_directory
+        kept = (
+            self._env.file_disk.listdir(directory) if self._env.file_disk.exists(directory) else []
+        )
+        while True:
+            try:
+                require_temporary_space(self._env.file_disk, self._directory, size_bytes)
+            except OSError:
+                if not kept:
+                    raise
+                self._env.file_disk.unlink(f"{directory}/{kept.pop(0)}")
+            else:
+                return
+
+    def _remove(self, hosted: HostedDatabase) -> None:
+        """Delete what remains of a download for this database."""
+        path = f"{self._directory}/{hosted.record.file_name}"
+        if self._env.file_disk.exists(path):
+            self._env.file_disk.unlink(path)
+
+    def _write(self, received: FetchedDatabaseFile, data: bytes, offset: int) -> None:
+        file = self._env.file_disk.open(received.path)
+        try:
+            file.pwrite(data, offset)
+            sync_periodically(file, offset + len(data), len(data))
+        except OSError as error:  # pragma: no cover - disk error
+            raise copy_error_from(received.path, error) from error
+        finally:
+            file.close()
+        received.checksums.update(data)
+
+    def _sync(self, path: str) -> None:
+        with closing(self._env.file_disk.open(path)) as file:
+            file.fdatasync()
+        self._env.file_disk.sync_dir(self._directory)
+
+    # --- installing the copy ----------------------------------------------------------------------
+    async def _replace(self, hosted: HostedDatabase, received: FetchedDatabaseFile) -> None:
+        """Replace the damaged file by the downloaded one, and replay the log into it.
+
+        For the log, the new file looks like the result of a local checkpoint. A crash at any moment
+        is therefore recovered like a crash during a checkpoint.
+        """
+        await self._env.applied.wait(received.base.index)
+        async with self._checkpointer.lock, self._env.applied.lock:
+            if hosted not in self._databases.hosted:  # pragma: no cover - concurrent drop
+                return  # the database was dropped, or a snapshot has replaced it
+            await self._driver.make_commit_durable(self._env.applied.index)
+            self._leadership.detach_for_repair(hosted)
+            await hosted.wait_for_rollback()
+            await hosted.close()
+            when = datetime.fromtimestamp(self._env.clock.wall_s(), UTC)
+            stamp = when.strftime("%Y%m%dT%H%M%SZ")
+            fresh = await self._databases.replace_damaged_file(
+                hosted, received.path, received.base, received.checksums.checksums, stamp
+            )
+            await self._applier.replay_into(fresh, hosted.damage.retain_log_from)
+            # Any proposals of this member were executed on the old file, so wait for them.
+            await self._changes.open_database(fresh, self._raft.last_index)
+            self._repaired_s[hosted.record.creation_index] = self._env.clock.now_s()
+        self._env.counters.repaired_databases += 1
+        self._env.log_warning("database file replaced", {"database": hosted.record.name})

@@ -1,0 +1,116 @@
+"""The scrubber, which periodically verifies every page of every database file.
+
+It finds damage in rarely read pages while other members still have an intact copy. Its first pass
+also computes the missing checksums of files that an older release wrote.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from dqlite_py.errors import (
+    CorruptFile,
+    DiskFull,
+    ReadInterrupted,
+    ReadOvertaken,
+    RequestTimeout,
+    StatementFailed,
+)
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.sqlite.database import MAX_FILE_READ_BYTES
+
+_START_DELAY_S = 10.0  # the server is busy right after its start
+_BTREE_ERROR_PREFIX = "*** in database"  # the start of SQLite's messages about B-tree damage
+# SQLite checks a database in one call, which takes a second at this size.
+_MAX_QUICK_CHECK_BYTES = 64 << 20
+
+
+def find_btree_damage(session: SqlConnection) -> str:
+    """Return the first structural error that SQLite's quick check finds, or an empty string.
+
+    SQLite checks B-trees before rows. Errors in rows, such as a violated CHECK constraint or an
+    outdated full-text index, concern the application and are ignored.
+    """
+    ((message,),) = session.execute("PRAGMA quick_check(1)")
+    return str(message) if str(message).startswith(_BTREE_ERROR_PREFIX) else ""
+
+
+class PageScrubber:
+    """Verifies the database files in the background, at a limited rate. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        databases: DatabaseSet,
+        changes: StateChanges,
+        checkpointer: Checkpointer,
+    ) -> None:
+        self._env = env
+        self._databases = databases
+        self._changes = changes
+        self._checkpointer = checkpointer
+
+    async def run(self) -> None:
+        """Scrub all databases periodically, until cancelled."""
+        if not self._env.limits.scrub_bytes_per_s:  # pragma: no cover - tested on real servers
+            return
+        await self._changes.wait_for_replay()
+        await asyncio.sleep(_START_DELAY_S)
+        while True:
+            await self.scrub_all()
+            await asyncio.sleep(self._env.limits.scrub_pause_s)
+
+    async def scrub_all(self) -> None:
+        """Verify every page of every database once."""
+        for hosted in list(self._databases.hosted):
+            if hosted not in self._databases.hosted or hosted.damage.page_numbers:
+                continue  # dropped meanwhile, or already being repaired
+            try:
+                await self._check_structure(hosted)
+                await self._check_pages(hosted)
+            except CorruptFile as error:
+                if not self._databases.try_repair(
+                    error
+                ):  # pragma: no cover - tested on real servers
+                    raise
+            except DiskFull:
+                continue  # the next checkpoint stores the new checksums
+        self._env.counters.last_scrub_unix_s = self._env.clock.wall_s()
+
+    async def _check_structure(self, hosted: HostedDatabase) -> None:
+        """Check a file's B-trees before its missing checksums are computed from its content."""
+        size_bytes = hosted.db.size_bytes
+        # Tested first, as the next test scans all checksums.
+        if size_bytes > _MAX_QUICK_CHECK_BYTES:  # pragma: no cover - huge database
+            return
+        if hosted.db.checksums.covers_pages(size_bytes // hosted.record.page_size):
+            return
+        try:
+            damage = await hosted.read(find_btree_damage)
+        except (ReadInterrupted, ReadOvertaken, RequestTimeout, StatementFailed):
+            # The check cannot run: the database is closed, too busy, or has a failing CHECK
+            # expression. The checksums are then computed without it.
+            return  # pragma: no cover - rare race
+        if damage:  # pragma: no cover - rare corruption
+            raise CorruptFile(path=hosted.db.path, detail=damage)
+
+    async def _check_pages(self, hosted: HostedDatabase) -> None:
+        pages = max(1, MAX_FILE_READ_BYTES // hosted.record.page_size)
+        first, checked = 1, pages
+        while checked == pages:
+            async with self._checkpointer.lock:  # exclude checkpoints and copies
+                # Not covered: concurrent drop.
+                if (
+                    hosted not in self._databases.hosted or hosted.damage.page_numbers
+                ):  # pragma: no cover
+                    return
+                checked = await hosted.check_pages(first, pages)
+            first += checked
+            self._env.counters.pages_checked += checked
+            size_bytes = checked * hosted.record.page_size
+            await asyncio.sleep(size_bytes / self._env.limits.scrub_bytes_per_s)

@@ -1,0 +1,148 @@
+"""The wire format of a snapshot transfer between members.
+
+Every message is ``u8 version | u32 crc32 of the body, seeded with the version | msgpack array``,
+big endian. The header and the positions determine the receiver's log and configuration, so they are
+checksummed like the pages.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any
+from zlib import crc32
+
+import msgpack
+
+from dqlite_py.errors import NewerFormat, SnapshotDamaged
+from dqlite_py.raft import ConfState
+from dqlite_py.records import dataclass
+from dqlite_py.replica.core.catalog import DatabaseRecord
+
+_VERSION = 1
+_SEAL = struct.Struct(">BI")
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotFile:
+    """The description of one database file in a snapshot."""
+
+    name: str
+    creation_index: int
+    page_size: int
+    last_write_index: int
+    size_bytes: int
+    sha256: bytes
+    metadata: bytes = b""  # of the last write; empty if the sender does not provide it
+
+    @property
+    def record(self) -> DatabaseRecord:
+        """The catalog record that identifies this file's database."""
+        return DatabaseRecord(self.name, self.creation_index, self.page_size)
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotHeader:
+    """The description of a snapshot without its pages. ``catalog`` is a serialized Catalog."""
+
+    index: int
+    term: int
+    conf_state: ConfState
+    catalog: bytes
+    files: tuple[SnapshotFile, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotChunk:
+    """A byte range of one file of the snapshot at (index, term), starting at ``offset``."""
+
+    index: int
+    term: int
+    file_number: int
+    offset: int
+    data: bytes
+
+
+def encode_header(header: SnapshotHeader, *, with_metadata: bool) -> bytes:
+    """Return the payload of a ``snapshot.begin`` call. Older releases cannot read metadata."""
+    conf = header.conf_state
+    files = [
+        [
+            f.name,
+            f.creation_index,
+            f.page_size,
+            f.last_write_index,
+            f.size_bytes,
+            f.sha256,
+            f.metadata,
+        ]
+        for f in header.files
+    ]
+    return _seal(
+        [
+            header.index,
+            header.term,
+            [
+                list(conf.voters),
+                list(conf.voters_outgoing),
+                list(conf.learners),
+                list(conf.learners_next),
+                conf.auto_leave,
+            ],
+            header.catalog,
+            files if with_metadata else [fields[:-1] for fields in files],
+        ]
+    )
+
+
+def decode_header(data: bytes) -> SnapshotHeader:
+    """Parse the payload of a ``snapshot.begin`` call. Raises SnapshotDamaged or NewerFormat."""
+    index, term, conf, catalog, files = _unseal(data)
+    voters, outgoing, learners, learners_next, auto_leave = conf
+    conf_state = ConfState(
+        voters=tuple(voters),
+        voters_outgoing=tuple(outgoing),
+        learners=tuple(learners),
+        learners_next=tuple(learners_next),
+        auto_leave=auto_leave,
+    )
+    return SnapshotHeader(index, term, conf_state, catalog, tuple(SnapshotFile(*f) for f in files))
+
+
+def encode_chunk(chunk: SnapshotChunk) -> bytes:
+    """Return the payload of a ``snapshot.chunk`` call."""
+    return _seal([chunk.index, chunk.term, chunk.file_number, chunk.offset, chunk.data])
+
+
+def decode_chunk(data: bytes) -> SnapshotChunk:
+    """Parse the payload of a ``snapshot.chunk`` call. Raises SnapshotDamaged or NewerFormat."""
+    return SnapshotChunk(*_unseal(data))
+
+
+def encode_int_pair(first: int, second: int) -> bytes:
+    """Serialize a snapshot's (index, term), or the (file number, offset) at which to resume."""
+    return _seal([first, second])
+
+
+def decode_int_pair(data: bytes) -> tuple[int, int]:
+    """Parse two integers from ``encode_int_pair``. Raises SnapshotDamaged or NewerFormat."""
+    first, second = _unseal(data)
+    return first, second
+
+
+def _seal(fields: list[Any]) -> bytes:
+    body: bytes = msgpack.packb(fields)
+    return _SEAL.pack(_VERSION, crc32(body, _VERSION)) + body
+
+
+def _unseal(data: bytes) -> list[Any]:
+    """Verify a message's checksum and version, and return its fields."""
+    if len(data) < _SEAL.size:
+        raise SnapshotDamaged(detail="a message is too short")
+    version, checksum = _SEAL.unpack_from(data)
+    body = data[_SEAL.size :]
+    if crc32(body, version) != checksum:
+        raise SnapshotDamaged(detail="a message's checksum is wrong")
+    if version != _VERSION:
+        raise NewerFormat(path="snapshot stream", found=version, supported=_VERSION)
+    fields: list[Any] = msgpack.unpackb(body)
+    return fields

@@ -1,0 +1,375 @@
+"""Receiving a snapshot into a new generation of database files, and installing it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import field
+from functools import partial
+from hashlib import sha256
+from typing import Any, TypeVar
+
+from dqlite_py.errors import CopyRefused, DiskFull, PeerFailed, SnapshotDamaged
+from dqlite_py.journal import base_index
+from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.journal.manifest import LogManifest
+from dqlite_py.raft import Message
+from dqlite_py.records import dataclass
+from dqlite_py.replica.apply.applier import EntryApplier
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.copy import page_reuse
+from dqlite_py.replica.copy.snapshot_format import (
+    SnapshotHeader,
+    decode_chunk,
+    decode_header,
+    decode_int_pair,
+    encode_int_pair,
+)
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.catalog import CatalogVersion
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS
+from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.file_copy import sync_periodically
+from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.seams import Disk, DiskFile
+from dqlite_py.vfs.checksums import StreamingChecksums
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class IncomingSnapshot:
+    """The state of a snapshot that is being received into a new generation of files."""
+
+    header: SnapshotHeader
+    generation: int
+    begun_s: float
+    duration_s: float = 0.0  # set when the transfer is complete
+    file_number: int = 0
+    offset: int = 0
+    is_complete: bool = False
+    lacks_space: bool = False  # a write or sync has failed, so the transfer cannot resume
+    file: DiskFile | None = None
+    reused_pages: dict[int, bytes] = field(default_factory=dict)  # matching local pages, by offset
+    digest: Any = field(default_factory=sha256)
+    checksums: dict[str, StreamingChecksums] = field(default_factory=dict)  # by database name
+
+
+class SnapshotReceiver:
+    """Serves the calls of a ``SnapshotSender`` and writes the snapshot's files.
+
+    Event loop only; file operations run on the file worker. If the snapshot does not fit on the
+    disk, a call raises CopyRefused and the files received so far are deleted.
+    """
+
+    def __init__(self, env: ReplicaEnv, databases: DatabaseSet) -> None:
+        self._env = env
+        self._databases = databases
+        self._incoming: IncomingSnapshot | None = None
+        self._lock = asyncio.Lock()
+        # While a snapshot is being installed, its files must not be changed.
+        self.is_installing = False
+        self.received_count = 0
+
+    async def serve_begin(self, payload: bytes) -> bytes:
+        """Start or resume a transfer, and return the file number and offset to continue at."""
+        header = decode_header(payload)
+        async with self._lock:  # two leaders may send snapshots, or one may retry
+            if self.is_installing:
+                raise PeerFailed(detail="a snapshot is being installed here")
+            incoming = self._incoming
+            if incoming is None or incoming.header != header or incoming.lacks_space:
+                generation = self._databases.generation + 1
+                self._incoming = None
+                try:
+                    await self._env.file_worker.run(
+                        lambda: self._start(generation, incoming, header)
+                    )
+                except DiskFull as error:
+                    raise CopyRefused from error
+                incoming = self._incoming = IncomingSnapshot(
+                    header, generation, self._env.clock.now_s()
+                )
+            incoming.reused_pages.clear()  # the sender sends digests again if it wants page reuse
+            return encode_int_pair(incoming.file_number, incoming.offset)
+
+    async def discard_if_obsolete(self, applied: int) -> None:
+        """Delete an incoming snapshot whose index the ``applied`` index has already reached."""
+        async with self._lock:
+            incoming = self._incoming
+            if incoming is None or self.is_installing or incoming.header.index > applied:
+                return
+            self._incoming = None
+            await self._env.file_worker.run(lambda: self._remove(incoming.generation, incoming))
+
+    async def _store(self, incoming: IncomingSnapshot, job: Callable[[], T]) -> T:
+        """Run a job that writes the files of ``incoming``, and delete them if the disk is full."""
+
+        def guarded() -> T:
+            if incoming.lacks_space:
+                raise CopyRefused
+            try:
+                return job()
+            except (OSError, DiskFull) as error:
+                if isinstance(error, OSError) and error.errno not in NO_SPACE_ERRNOS:
+                    raise
+                incoming.lacks_space = True
+                raise CopyRefused from error
+
+        try:
+            return await self._env.file_worker.run(guarded)
+        except CopyRefused:
+            async with self._lock:
+                if incoming is self._incoming and not self.is_installing:
+                    self._incoming = None
+                    remove = partial(self._remove, incoming.generation, incoming)
+                    await retry_while_disk_full(lambda: self._env.file_worker.run(remove))
+            raise
+
+    def _start(
+        self, generation: int, abandoned: IncomingSnapshot | None, header: SnapshotHeader
+    ) -> None:
+        self._remove(generation, abandoned)
+        directory = self._databases.generation_directory(generation)
+        for disk in self._disks():
+            disk.mkdir(directory)
+            disk.sync_dir(directory.rpartition("/")[0])
+        if self._env.file_disk.free_bytes(directory) < sum(
+            file.size_bytes for file in header.files
+        ):
+            raise CopyRefused
+
+    def _remove(self, generation: int, abandoned: IncomingSnapshot | None) -> None:
+        # Not covered: concurrent snapshot.
+        if abandoned is not None and abandoned.file is not None:  # pragma: no cover
+            abandoned.file.close()
+        for disk in self._disks():
+            disk.rmtree(self._databases.generation_directory(generation))
+
+    def _disks(self) -> Iterable[Disk]:
+        return {
+            id(self._env.disk): self._env.disk,
+            id(self._env.file_disk): self._env.file_disk,
+        }.values()
+
+    async def serve_chunk(self, payload: bytes) -> bytes:
+        """Write one chunk of the snapshot. Chunks must arrive in order."""
+        chunk = decode_chunk(payload)
+        incoming = self._matching(chunk.index, chunk.term)
+        position = (chunk.file_number, chunk.offset)
+        # Not covered: repeated message.
+        if position == (
+            incoming.file_number,
+            incoming.offset - len(chunk.data),
+        ):  # pragma: no cover
+            return b""  # a retry of the previous chunk, whose response was lost
+        is_complete = incoming.file_number == len(incoming.header.files)
+        if is_complete or position != (incoming.file_number, incoming.offset):
+            raise PeerFailed(detail=f"snapshot chunk {position[0]}/{position[1]} out of order")
+        await self._store(incoming, lambda: self._write_with_reused(incoming, position, chunk.data))
+        return b""
+
+    async def serve_page_digests(self, payload: bytes) -> bytes:
+        """Reuse the local pages that match the sender's digests.
+
+        The response has one byte per page, which is 1 if the page need not be sent.
+        """
+        request = decode_chunk(payload)
+        incoming = self._matching(request.index, request.term)
+        position = (request.file_number, request.offset)
+        if position != (
+            incoming.file_number,
+            incoming.offset,
+        ):  # pragma: no cover - repeated message
+            raise PeerFailed(detail=f"snapshot pages {position[0]}/{position[1]} out of order")
+        file = incoming.header.files[request.file_number]
+        hosted = self._databases.find_by_creation_index(file.creation_index)
+        if hosted is None or hosted.record.page_size != file.page_size:
+            return b""
+        search = partial(page_reuse.find_matching_pages, hosted.db, request.offset, request.data)
+        reused = await hosted.writer.run(search)
+        ends = range(
+            0, len(request.data) // page_reuse.DIGEST_BYTES * file.page_size, file.page_size
+        )
+        response = bytes(request.offset + at in reused for at in ends)
+        if not await self._store(incoming, lambda: self._adopt(incoming, position, reused)):
+            raise PeerFailed(detail="the snapshot has gone on meanwhile")
+        return response
+
+    def _adopt(
+        self, incoming: IncomingSnapshot, position: tuple[int, int], reused: dict[int, bytes]
+    ) -> bool:
+        """Accept matching local pages, and return False if the transfer has moved on meanwhile.
+
+        A sender that lost its connection may repeat the call while the first search is still
+        running.
+        """
+        if incoming is not self._incoming or position != (incoming.file_number, incoming.offset):
+            return False
+        incoming.reused_pages = reused
+        self._write_with_reused(incoming, position, b"")
+        return True
+
+    def _write_with_reused(
+        self, incoming: IncomingSnapshot, position: tuple[int, int], data: bytes
+    ) -> None:
+        """Write a chunk, followed by any reused pages that come directly after it."""
+        if data:
+            self._write(incoming, position, data)
+        run, at = [], incoming.offset
+        while (page := incoming.reused_pages.pop(at, None)) is not None:
+            run.append(page)
+            at += len(page)
+        if run:
+            self._write(incoming, (incoming.file_number, incoming.offset), b"".join(run))
+
+    def _write(self, incoming: IncomingSnapshot, position: tuple[int, int], data: bytes) -> None:
+        if position != (
+            incoming.file_number,
+            incoming.offset,
+        ):  # pragma: no cover - repeated message
+            return  # a retry that was queued behind the original
+        expected = incoming.header.files[incoming.file_number]
+        if incoming.file is None:
+            path = self._databases.file_path(incoming.generation, expected.record)
+            incoming.file = self._env.file_disk.open(path, create=True)
+            incoming.digest = sha256()
+            incoming.checksums[expected.name] = StreamingChecksums(expected.page_size)
+        incoming.file.pwrite(data, incoming.offset)
+        incoming.digest.update(data)
+        incoming.checksums[expected.name].update(data)
+        incoming.offset += len(data)
+        if incoming.offset < expected.size_bytes:
+            sync_periodically(incoming.file, incoming.offset, len(data))
+        else:
+            began_s = self._env.clock.now_s()
+            incoming.file.fdatasync()
+            self._env.counters.snapshot_fsync_s.observe(self._env.clock.now_s() - began_s)
+            incoming.file.close()
+            incoming.file = None
+            if incoming.digest.digest() != expected.sha256:
+                self._incoming = None
+                raise SnapshotDamaged(detail=f"the image of {expected.name} has another SHA-256")
+            incoming.file_number += 1
+            incoming.offset = 0
+            incoming.reused_pages.clear()
+
+    async def serve_finish(self, payload: bytes) -> bytes:
+        """Complete the transfer: make the checksums, base files and directory durable."""
+        index, term = decode_int_pair(payload)
+        incoming = self._matching(index, term)
+        if incoming.file_number != len(incoming.header.files):
+            raise PeerFailed(detail="snapshot is not complete")
+        await self._store(incoming, lambda: self._seal(incoming))
+        # Otherwise this is a retry.
+        if not incoming.is_complete:  # pragma: no branch - repeated message
+            incoming.duration_s = self._env.clock.now_s() - incoming.begun_s
+        incoming.is_complete = True
+        return b""
+
+    def _seal(self, incoming: IncomingSnapshot) -> None:
+        for file in incoming.header.files:
+            base = BaseIndex(incoming.header.index, file.last_write_index, file.metadata)
+            checksum_file = self._databases.checksum_file(incoming.generation, file.record)
+            checksum_file.store(base, incoming.checksums[file.name].finish(), ())
+            path = self._databases.base_file_path(incoming.generation, file.record)
+            base_index.store(self._env.disk, path, base)
+        directory = self._databases.generation_directory(incoming.generation)
+        self._env.file_disk.sync_dir(directory)
+
+    def _matching(self, index: int, term: int) -> IncomingSnapshot:
+        incoming = self._incoming
+        if incoming is None or (incoming.header.index, incoming.header.term) != (index, term):
+            raise PeerFailed(detail="no such snapshot is being received")
+        return incoming
+
+    def accepts(self, message: Message) -> bool:
+        """Return whether all files of the snapshot in a Raft message have been received."""
+        snapshot, incoming = message.snapshot, self._incoming
+        return (
+            snapshot is not None
+            and incoming is not None
+            and incoming.is_complete
+            and (incoming.header.index, incoming.header.term) == (snapshot.index, snapshot.term)
+        )
+
+    def take_for_install(self, message: Message) -> IncomingSnapshot:
+        """Remove and return the completely received snapshot, so that it can be installed."""
+        assert self.accepts(message)
+        incoming, self._incoming = self._incoming, None
+        assert incoming is not None
+        self.received_count += 1
+        self._env.counters.snapshots_received[message.from_] += 1
+        self._env.counters.snapshot_save_s.observe(incoming.duration_s)
+        self._env.counters.snapshot_receive_s[message.from_].observe(incoming.duration_s)
+        return incoming
+
+
+class SnapshotInstaller:
+    """Replaces the databases, the log and the configuration by a received snapshot."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        receiver: SnapshotReceiver,
+        databases: DatabaseSet,
+        checkpointer: Checkpointer,
+        applier: EntryApplier,
+        changes: StateChanges,
+        leadership: Leadership,
+    ) -> None:
+        self._env = env
+        self._receiver = receiver
+        self._databases = databases
+        self._checkpointer = checkpointer
+        self._applier = applier
+        self._changes = changes
+        self._leadership = leadership
+
+    async def install(self, message: Message) -> None:
+        """Install the snapshot that ``message`` refers to. The result is durable on return.
+
+        The receiver has already made the new generation's files durable. Replacing the manifest
+        switches to them atomically. Only then is the log restarted and the old generation deleted.
+        """
+        await self._applier.wait_idle()
+        self._env.counters.is_installing_snapshot = True
+        try:
+            await self._install(message)
+        finally:
+            self._env.counters.is_installing_snapshot = False
+
+    async def _install(self, message: Message) -> None:
+        async with self._checkpointer.lock, self._env.applied.lock:
+            incoming = self._receiver.take_for_install(message)
+            header = incoming.header
+            catalog = catalogs.decode(header.catalog)
+            old_generation = self._databases.generation
+            self._leadership.detach_all_databases()
+            for hosted in self._databases.with_open_files:
+                await hosted.wait_for_rollback()
+            await self._databases.close()
+            manifest = LogManifest(
+                generation=incoming.generation,
+                index=header.index,
+                term=header.term,
+                conf_state=header.conf_state,
+                payload=header.catalog,
+            )
+            await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
+            await self._changes.restart_log(manifest)
+            self._databases.generation = incoming.generation
+            for record in catalog.databases:
+                hosted = await self._databases.open_existing(record)
+                await self._databases.load_snapshot_parts(hosted, header.index)
+                await hosted.open_sql()
+                self._leadership.attach_database(hosted)
+            self._changes.reset_to_snapshot(
+                CatalogVersion(header.index, header.conf_state, catalog)
+            )
+            self._env.applied.advance(header.index)
+        await self._databases.remove_generation(old_generation)
+        self._receiver.is_installing = False

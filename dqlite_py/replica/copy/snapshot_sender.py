@@ -1,0 +1,384 @@
+"""Creating snapshots and sending them to members that the log can no longer catch up.
+
+A stage is a copy of all database files right after a complete checkpoint, so it reflects exactly
+one applied index (invariant "atomic snapshot"). Writes pause only until the checkpoint has sampled
+its base, and other checkpoints wait while the files are copied. One stage serves all members that
+need a snapshot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from functools import partial
+from hashlib import sha256
+
+from dqlite_py.errors import (
+    CopyRefused,
+    CorruptFile,
+    DiskFailed,
+    DiskFull,
+    DqliteError,
+    Fatal,
+    PeerFailed,
+    SnapshotDamaged,
+)
+from dqlite_py.journal.datadir import STAGING_DIRECTORY
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.peers.contract import FeatureVersion
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
+from dqlite_py.records import dataclass
+from dqlite_py.replica.apply.checkpoints import Checkpointer
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.copy import page_reuse
+from dqlite_py.replica.copy.log_retention import CatchUpRetention
+from dqlite_py.replica.copy.snapshot_format import (
+    SnapshotChunk,
+    SnapshotFile,
+    SnapshotHeader,
+    decode_int_pair,
+    encode_chunk,
+    encode_header,
+    encode_int_pair,
+)
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS, require_temporary_space
+from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.members.membership import MembershipChanger
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.file_copy import copy_database_file
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.storage.partial_transactions import PARTS_FILE_SUFFIX as PARTS_SUFFIX
+from dqlite_py.replica.storage.partial_transactions import pack_part, parts_file_record, read_part
+
+# In the data directory; what a crash leaves there goes at the next start.
+_NO_SPACE_BACKOFF_S = 30.0  # before a snapshot is retried after a disk was full
+_KEEP_STAGE_S = 60.0
+_RETRY_STREAM_S = 10.0  # how long the log is retained for a stage without a transfer
+_OFFER_TICKS = 3  # how long a new stage is protected from replacement
+
+
+@dataclass(slots=True)
+class _Stage:
+    header: SnapshotHeader
+    directory: str
+    used_s: float
+    streams: int = 0
+    is_corrupt: bool = False  # a receiver found a wrong SHA-256, so a new stage is needed
+
+
+class SnapshotSender:
+    """Stages snapshots and streams them to other members. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        databases: DatabaseSet,
+        checkpointer: Checkpointer,
+        storage: RaftStorage,
+        driver: RaftDriver,
+        transport: PeerTransport,
+        membership: MembershipChanger,
+        retention: CatchUpRetention,
+    ) -> None:
+        self._env = env
+        self._databases = databases
+        self._checkpointer = checkpointer
+        self._directory = f"{env.directory}/{STAGING_DIRECTORY}"
+        self._storage = storage
+        self._driver = driver
+        self._transport = transport
+        self._membership = membership
+        self._retention = retention
+        self._stage: _Stage | None = None
+        self._wanted = checkpointer.snapshot_wanted
+        self._streaming: set[int] = set()
+        self._full_until_s: dict[int, float] = {}  # the backoff of members with a full disk
+        self.sent_count = 0
+
+    @property
+    def retention_index(self) -> int | None:
+        """The index beyond which the log must not be trimmed for snapshot recipients, or None."""
+        floors, stage = self._retention.retention_indexes(), self._stage
+        if stage and (stage.streams or self._env.clock.now_s() - stage.used_s < _RETRY_STREAM_S):
+            floors.append(stage.header.index)
+        return min(floors, default=None)
+
+    def _witness_snapshot(self, witness_id: int) -> Snapshot:
+        """Return a witness's snapshot: only the catalog, at the earliest index that the log allows.
+
+        A witness has no databases, so it needs no stage.
+        """
+        first_with = self._env.history.first_index_with_member(
+            witness_id
+        )  # the witness must be in the configuration
+        index = max(self._storage.first_index() - 1, first_with)
+        version = self._env.history.version_at(index)
+        data = catalogs.encode(version.catalog)
+        return Snapshot(index, self._storage.term(index), version.conf_state, data)
+
+    def snapshot_for(self, to: int) -> Snapshot:
+        """Return the staged snapshot for member ``to``. The Raft core calls this.
+
+        If there is no usable stage from which the log continues, this requests one and raises
+        SnapshotTemporarilyUnavailable.
+        """
+        if self._is_witness(to):
+            return self._witness_snapshot(to)
+        if self._env.clock.now_s() < self._full_until_s.get(to, 0.0):
+            raise SnapshotTemporarilyUnavailable
+        self._full_until_s.pop(to, None)
+        stage = self._stage
+        # A member refuses a snapshot whose configuration does not contain it. All other catalog
+        # changes after the snapshot reach the member through the log.
+        oldest = max(self._storage.first_index() - 1, self._env.history.first_index_with_member(to))
+        if stage is None or stage.is_corrupt or stage.header.index < oldest:
+            self._wanted.set()
+            raise SnapshotTemporarilyUnavailable
+        stage.used_s = self._env.clock.now_s()
+        header = stage.header
+        return Snapshot(
+            index=header.index, term=header.term, conf_state=header.conf_state, data=b""
+        )
+
+    def _is_witness(self, member_id: int) -> bool:
+        member = self._env.history.latest.catalog.member(member_id)
+        return member is not None and member.is_witness
+
+    async def run(self) -> None:
+        """Create stages on request and delete unused ones, until cancelled."""
+        while True:
+            try:
+                async with asyncio.timeout(_KEEP_STAGE_S / 2):
+                    await self._wanted.wait()
+            except TimeoutError:
+                await self._drop_unused()
+                continue
+            await self._make_stage()
+            # The core requests the snapshot again with the next heartbeat. Let those transfers
+            # start before a member that was added during the copy causes this stage to be replaced.
+            self._wanted.clear()
+            await asyncio.sleep(_OFFER_TICKS * self._env.limits.tick_interval_s)
+
+    async def _drop_unused(self) -> None:
+        stage = self._stage
+        if stage is None or stage.streams:
+            return
+        if self._env.clock.now_s() - stage.used_s > _KEEP_STAGE_S:
+            self._stage = None
+            await self._remove(stage.directory)
+
+    async def _remove(self, directory: str) -> None:
+        await retry_while_disk_full(
+            lambda: self._env.file_worker.run(partial(self._env.disk.rmtree, directory))
+        )
+
+    async def _make_stage(self) -> None:
+        old = self._stage
+        if old is not None and old.streams:  # pragma: no cover - concurrent snapshot
+            return  # the core repeats its request until the transfer has ended
+        self._stage = None  # no transfer may start on a stage that is about to be deleted
+        async with self._checkpointer.exclusive():
+            copies: list[SnapshotFile] | None
+            try:
+                # A joining member may not support deltas. None were made after its addition, so
+                # draining ensures that none follow the snapshot.
+                index = await self._checkpointer.checkpoint_until_complete(drained=True)
+                version = self._env.history.version_at(index)
+                term = self._storage.term(index)
+                directory = f"{self._directory}/{index}"
+                await self._env.file_worker.run(lambda: self._prepare(directory))
+                copies = await self._copies(version.catalog, directory)
+            except CorruptFile as error:
+                if not self._databases.try_repair(
+                    error
+                ):  # pragma: no cover - no peer to repair from
+                    raise
+                copies = None
+            except (CopyRefused, DiskFull):
+                copies = None
+        if copies is None:
+            # The disk is full or a file is damaged. The waiting member may be needed for a quorum,
+            # so let another leader try. Stopping instead could take down one leader after another.
+            await self._remove(self._directory)
+            await self._membership.try_transfer_leadership(self._storage.first_index())
+            await asyncio.sleep(_NO_SPACE_BACKOFF_S)
+            return
+        catalog = catalogs.encode(self._driver.stamper.with_stamp_state(version.catalog))
+        header = SnapshotHeader(index, term, version.conf_state, catalog, tuple(copies))
+        self._stage = _Stage(header, directory, self._env.clock.now_s())
+
+    async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile] | None:
+        """Copy all databases of a catalog into ``directory``; return None if the disk is full."""
+        # No checkpoint runs while the lock is held, so the files do not change.
+        present = self._databases.listed_in(wanted)
+        try:
+            copies = [await self._copy(hosted, directory) for hosted in present]
+            begun = [hosted for hosted in present if hosted.partial_indexes_at_base]
+            copies += [await self._copy_parts(hosted, directory) for hosted in begun]
+        except OSError as error:
+            if error.errno not in NO_SPACE_ERRNOS:  # pragma: no cover - disk error
+                raise DiskFailed(path=directory, detail=str(error)) from error
+            return None
+        return copies
+
+    def _prepare(self, directory: str) -> None:
+        self._env.disk.rmtree(self._directory)
+        self._env.disk.mkdir(directory)
+
+    async def _copy(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
+        record = hosted.record
+        last_write_index, metadata = hosted.base_write_index, hosted.base_metadata
+        path = f"{directory}/{record.name}"
+        chunk_bytes = self._env.limits.snapshot_chunk_bytes
+        copy = partial(copy_database_file, hosted.db, self._env.disk, path, chunk_bytes)
+        size_bytes, digest = await hosted.checkpoint_worker.run(copy)
+        return SnapshotFile(
+            record.name,
+            record.creation_index,
+            record.page_size,
+            last_write_index,
+            size_bytes,
+            digest,
+            metadata,
+        )
+
+    async def _copy_parts(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
+        """Copy the parts of an incomplete multi-part transaction from the log into the stage."""
+        record = parts_file_record(hosted.record)
+        path, digest, size_bytes = f"{directory}/{record.name}", sha256(), 0
+
+        def write(data: bytes) -> None:
+            require_temporary_space(self._env.disk, directory, len(data))
+            with closing(self._env.disk.open(path, create=not size_bytes)) as file:
+                file.pwrite(data, size_bytes)
+            digest.update(data)
+
+        for index in hosted.partial_indexes_at_base:
+            data = pack_part(index, read_part(index, hosted.snapshot_parts, self._storage))
+            await self._env.file_worker.run(partial(write, data))
+            size_bytes += len(data)
+        return SnapshotFile(
+            record.name, record.creation_index, record.page_size, 0, size_bytes, digest.digest()
+        )
+
+    # --- streaming --------------------------------------------------------------------------
+    def send(self, message: Message) -> None:
+        """Stream the staged files to ``message.to``, then send it the message itself."""
+        stage, snapshot = self._stage, message.snapshot
+        assert snapshot is not None
+        if self._is_witness(message.to):
+            self._transport.send(message)
+            self._driver.report_snapshot(message.to, True)
+            return
+        if message.to in self._streaming or stage is None or stage.header.index != snapshot.index:
+            self._driver.report_snapshot(
+                message.to, False
+            )  # pragma: no cover - concurrent file swap
+            return  # pragma: no cover
+        self._streaming.add(message.to)
+        stage.streams += 1
+        self._env.tasks.spawn(self._stream(message, stage))
+
+    async def _stream(self, message: Message, stage: _Stage) -> None:
+        ok = is_refused = False
+        counters, began_s = self._env.counters, self._env.clock.now_s()
+        counters.snapshots_sending[message.to] += 1
+        try:
+            await self._transfer(message.to, stage)
+            ok = True
+        except Fatal as error:
+            self._env.tasks.fail(error)
+        except SnapshotDamaged:
+            stage.is_corrupt = True
+        except CopyRefused:
+            is_refused = True
+        except DqliteError:
+            ok = False  # reported below; the core probes the member and retries
+        except OSError as error:  # pragma: no cover - disk error
+            self._env.tasks.fail(DiskFailed(path=stage.directory, detail=str(error)))
+        finally:
+            counters.snapshots_sending[message.to] -= 1
+            (counters.snapshots_sent if ok else counters.snapshots_failed)[message.to] += 1
+            if ok:
+                counters.snapshot_send_s[message.to].observe(self._env.clock.now_s() - began_s)
+            self._streaming.discard(message.to)
+            stage.streams -= 1
+            stage.used_s = self._env.clock.now_s()
+        if is_refused:  # the recipient's disk is full, so do not retain the log for it
+            self._full_until_s[message.to] = stage.used_s + _NO_SPACE_BACKOFF_S
+            stage.used_s -= _RETRY_STREAM_S
+        if ok:
+            self.sent_count += 1
+            self._retention.snapshot_sent(message.to, stage.header.index, stage.used_s - began_s)
+            self._transport.send(message)
+        self._driver.report_snapshot(message.to, ok)
+
+    async def _transfer(self, to: int, stage: _Stage) -> None:
+        timeout_s = self._env.limits.snapshot_call_timeout_s
+        header = stage.header
+        call = self._transport.call
+        introduction = self._transport.peer_infos().get(to)
+        with_metadata = (
+            introduction is not None
+            and introduction.protocol_version >= FeatureVersion.SNAPSHOT_METADATA
+        )
+        begin = encode_header(header, with_metadata=with_metadata)
+        response = await call(to, "snapshot.begin", begin, timeout_s)
+        file_number, offset = decode_int_pair(response)
+        while file_number < len(header.files):
+            size_bytes = header.files[file_number].size_bytes
+            while offset < size_bytes:
+                reusable = await self._query_reusable_pages(to, stage, file_number, offset)
+                page_size = header.files[file_number].page_size
+                asked_end = (
+                    min(size_bytes, offset + len(reusable) * page_size) if reusable else size_bytes
+                )
+                lacking = page_reuse.missing_ranges(reusable, offset, page_size, asked_end)
+                for start, end in lacking if reusable else [(offset, size_bytes)]:
+                    await self._send(to, stage, file_number, start, end)
+                offset = asked_end
+            file_number, offset = file_number + 1, 0
+        await call(to, "snapshot.finish", encode_int_pair(header.index, header.term), timeout_s)
+
+    async def _query_reusable_pages(
+        self, to: int, stage: _Stage, file_number: int, offset: int
+    ) -> bytes:
+        """Query which of the next pages a member already has. The result is empty if unknown."""
+        header, file = stage.header, stage.header.files[file_number]
+        if file.name.endswith(PARTS_SUFFIX) or offset % file.page_size:
+            return b""
+        path = f"{stage.directory}/{file.name}"
+
+        def name() -> bytes:
+            image = self._read(path, offset, page_reuse.DIGEST_WINDOW_BYTES)
+            return page_reuse.page_digests(image, file.page_size)
+
+        digests = await self._env.file_worker.run(name)
+        request = SnapshotChunk(header.index, header.term, file_number, offset, digests)
+        timeout_s = self._env.limits.snapshot_call_timeout_s
+        try:
+            return await self._transport.call(
+                to, page_reuse.PAGE_DIGESTS_CALL, encode_chunk(request), timeout_s
+            )
+        except PeerFailed:
+            return b""  # its release does not support the call
+
+    async def _send(self, to: int, stage: _Stage, file_number: int, start: int, end: int) -> None:
+        """Send a byte range of one staged file to a member, in chunks."""
+        header, limits = stage.header, self._env.limits
+        path = f"{stage.directory}/{header.files[file_number].name}"
+        while start < end:
+            length = min(limits.snapshot_chunk_bytes, end - start)
+            data = await self._env.file_worker.run(partial(self._read, path, start, length))
+            if not data:
+                raise CorruptFile(path=path, detail=f"the copy ends at {start}")
+            chunk = encode_chunk(SnapshotChunk(header.index, header.term, file_number, start, data))
+            await self._transport.call(to, "snapshot.chunk", chunk, limits.snapshot_call_timeout_s)
+            start += len(data)
+
+    def _read(self, path: str, offset: int, length: int) -> bytes:
+        with closing(self._env.disk.open(path)) as file:
+            return file.pread(length, offset)

@@ -1,0 +1,1 @@
+"""Values, limits and small primitives that all other layers of the replica use."""

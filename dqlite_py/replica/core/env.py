@@ -1,0 +1,44 @@
+"""The environment that all components of one replica or witness share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import field
+from typing import Any
+
+from dqlite_py.records import dataclass
+from dqlite_py.replica.core.catalog import CatalogHistory
+from dqlite_py.replica.core.counters import ReplicaCounters
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.owned_tasks import OwnedTasks
+from dqlite_py.replica.core.read_index import AppliedIndex
+from dqlite_py.seams import Clock, Disk, Random, Worker, WorkerFactory
+
+EventLogger = Callable[[str, dict[str, Any]], None]
+"""A function that logs an event, given its message and its structured fields."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaEnv:
+    """The seams, limits, loggers and applied state that nearly every component needs.
+
+    Components that do work are not in here. A constructor takes those as explicit arguments, so
+    its signature shows which other components it calls.
+    """
+
+    member_id: int
+    directory: str  # the path of the data directory
+    limits: ReplicaLimits
+    clock: Clock
+    random: Random
+    disk: Disk
+    file_disk: Disk  # holds SQLite's files; differs from ``disk`` only in simulations
+    workers: WorkerFactory
+    file_worker: Worker  # the thread for file operations other than log writes
+    log_worker: Worker  # the thread that writes the Raft log
+    log_info: EventLogger  # logs routine events
+    log_warning: EventLogger  # logs events that need an operator's attention
+    applied: AppliedIndex
+    history: CatalogHistory
+    tasks: OwnedTasks = field(default_factory=OwnedTasks)
+    counters: ReplicaCounters = field(default_factory=ReplicaCounters)

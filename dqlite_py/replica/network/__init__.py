@@ -1,0 +1,1 @@
+"""The replica's view of its peers: connection events, reachability, addresses and RTT."""

@@ -1,0 +1,240 @@
+"""Reachability of the other members, with diagnoses and advice for the operator."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dqlite_py.peers.contract import VersionRange
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.raft import RawNode
+from dqlite_py.records import dataclass
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.core.env import ReplicaEnv
+
+UNREACHABLE_GRACE_S: Final = 3.0
+"""Shorter outages are normal during restarts and elections, and are not reported."""
+
+
+ADVICE_MAJORITY_LOST: Final = (
+    "if a majority is gone for good, stop this server and start it once with --cluster-reset: that "
+    "makes a cluster of it alone"
+)
+ADVICE_WITNESS_ALONE: Final = (
+    "if it is gone for good, see docs/recovery.md: a witness cannot be reset"
+)
+ADVICE_WITNESS_OVERFLOWED: Final = (
+    "if the witness logs that a server lacks more than it keeps, start the server that is down; "
+    "if that one is gone for good, see docs/recovery.md"
+)
+ADVICE_HANDSHAKE_FAILS: Final = (
+    "a process listens at that address, so the member is probably running: check the peer "
+    "certificates, the token and the clock on both sides, and the log of that member"
+)
+
+
+class UnreachablePeers:
+    """Tracks the members that cannot be reached, and logs a warning when an outage lasts."""
+
+    def __init__(self, env: ReplicaEnv) -> None:
+        self._env = env
+        self._missing: dict[int, tuple[float, str]] = {}  # the start time and the latest reason
+        self._logged: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
+
+    def connect(self, transport: PeerTransport, raft: RawNode) -> None:
+        """Set the components whose state determines the advice. Call this first."""
+        self._transport = transport
+        self._raft = raft
+
+    def mark_unreachable(self, member_id: int, reason: str) -> None:
+        """Record that a member is disconnected, or update the reason."""
+        since_s, _ = self._missing.get(member_id, (self._env.clock.now_s(), ""))
+        self._missing[member_id] = since_s, reason
+
+    def mark_reachable(self, member_id: int) -> None:
+        """Record that a member is connected again."""
+        self._missing.pop(member_id, None)
+        self._logged.pop(member_id, None)
+
+    def warn_if_overdue(self) -> None:
+        """Log a warning for each lasting outage, and again if its reason or remedy changes.
+
+        Call this every tick. It is cheap while all members are reachable.
+        """
+        if not self._missing:
+            return
+        now_s = self._env.clock.now_s()
+        for member_id, (since_s, reason) in list(self._missing.items()):
+            member = self._env.history.latest.catalog.member(member_id)
+            if member is None:
+                self.mark_reachable(member_id)  # the member was removed
+            elif now_s - since_s >= UNREACHABLE_GRACE_S:
+                remedy = self._remedy(member_id)
+                if self._logged.get(member_id) == (reason, remedy):
+                    continue
+                self._logged[member_id] = reason, remedy
+                self._env.log_warning(
+                    "a member can not be reached",
+                    {
+                        "peer": f"{member_id:x}",
+                        "peer_name": member.name,
+                        "reason": reason,
+                        "remedy": remedy,
+                    },
+                )
+
+    def _remedy(self, member_id: int) -> str:
+        """Return the advice for an unreachable member, destructive only where that applies."""
+        if member_id in self._transport.listening_peers():
+            return ADVICE_HANDSHAKE_FAILS
+        catalog = self._env.history.latest.catalog
+        voters = [one.id for one in catalog.members if not one.is_learner]
+        leader = catalog.member(self._raft.leader_id)
+        if sum(one not in self._missing for one in voters) <= len(voters) // 2:
+            advice = self.advice_without_quorum()
+        elif leader is not None and leader.is_witness:
+            advice = ADVICE_WITNESS_OVERFLOWED
+        else:
+            advice = f"if it is gone for good, run `dqlite-py member remove {member_id:x}`"
+        return f"start it, wherever it is now; {advice}"
+
+    def advice_without_quorum(self) -> str:
+        """Return the advice for this member when it is not connected to a quorum.
+
+        A reset is offered only if this member can be reset and no unreachable member shows a sign
+        of life, such as a failed handshake or an inbound connection.
+        """
+        catalog, transport = self._env.history.latest.catalog, self._transport
+        alive = (
+            transport.listening_peers() | transport.inbound_members()
+        ) - transport.connected_peers()
+        if names := [_label(one) for one in catalog.members if one.id in alive]:
+            return (
+                f"repair the connection to {', '.join(names)} first, which is running: check the "
+                "peer certificates, the token and the firewall"
+            )
+        own = catalog.member(self._raft.id)
+        return ADVICE_WITNESS_ALONE if own is not None and own.is_witness else ADVICE_MAJORITY_LOST
+
+    def failure_reason(self, member: Member) -> str:
+        """Return why a member is unreachable, including the address that was dialed."""
+        default = f"{','.join(member.peer_urls)}: not reached yet"
+        return self._missing.get(member.id, (0.0, default))[1]
+
+
+@dataclass(frozen=True, slots=True)
+class NotReadyReason:
+    """The reason why a member is not serving yet, and what an operator can do about it."""
+
+    reason: str
+    remedy: str
+
+
+class PeerView:
+    """This member's view of its peers' protocol versions and reachability. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        transport: PeerTransport,
+        unreachable_peers: UnreachablePeers,
+        own_versions: VersionRange,
+    ) -> None:
+        """``own_versions`` is the range of peer protocol versions that this member supports."""
+        self._env = env
+        self.member_id = env.member_id
+        self.raft = raft
+        self.transport = transport
+        self._unreachable_peers = unreachable_peers
+        self._own_versions = own_versions
+
+    @property
+    def catalog(self) -> Catalog:
+        """The catalog at this member's applied index."""
+        return self._env.history.latest.catalog
+
+    def common_protocol_version(self) -> int:
+        """Return the highest peer protocol version that all members reported when last connected.
+
+        The lowest version is assumed for a member that has not connected since this one started.
+        """
+        introductions = self.transport.peer_infos()
+        others = [one.id for one in self.catalog.members if one.id != self.member_id]
+        heard = [introductions[one].protocol_version for one in others if one in introductions]
+        all_heard = len(heard) == len(others)
+        return min([self._own_versions.highest, *heard]) if all_heard else self._own_versions.lowest
+
+    def members_older_than(self, version: int) -> list[Member]:
+        """Return the other members that are not known to support this peer protocol version."""
+        introductions = self.transport.peer_infos()
+        return [
+            one
+            for one in self.catalog.members
+            if one.id != self.member_id
+            and (one.id not in introductions or introductions[one.id].protocol_version < version)
+        ]
+
+    def has_member_older_than(self, version: int) -> bool:
+        """Return whether any member reported a version below ``version`` when it last connected."""
+        introductions = self.transport.peer_infos()
+        return any(
+            introductions[one.id].protocol_version < version
+            for one in self.catalog.members
+            if one.id in introductions
+        )
+
+    def why_not_ready(self) -> NotReadyReason:
+        """Return the most likely reason why this member is not serving yet, with a remedy."""
+        catalog, leader_id = self.catalog, self.raft.leader_id
+        reached = self.transport.connected_peers() | {self.member_id}
+        own, leader = catalog.member(self.member_id), catalog.member(leader_id)
+        if leader is None:
+            return self._why_no_leader(own, reached)
+        if leader.id not in reached:
+            reason = self._unreachable_peers.failure_reason(leader)
+            return NotReadyReason(
+                f"the leader {_label(leader)} can not be reached: {reason}",
+                "see that this server can connect to that address",
+            )
+        if leader.is_witness:
+            return NotReadyReason(
+                f"the witness {_label(leader)} leads until a server has caught up from its log",
+                ADVICE_WITNESS_OVERFLOWED,
+            )
+        if own is None or own.is_learner:
+            return NotReadyReason(
+                f"the leader {_label(leader)} has not made this member a voter yet",
+                "it does so once this member has its data; `dqlite-py status` shows how far it is",
+            )
+        return NotReadyReason(
+            f"the leader {_label(leader)} has not answered yet",
+            "`dqlite-py status` shows what keeps it",
+        )
+
+    def _why_no_leader(self, own: Member | None, reached: frozenset[int]) -> NotReadyReason:
+        members = sorted(self.catalog.members, key=lambda member: member.name)
+        voters = [member for member in members if not member.is_learner]
+        missing = [member for member in voters if member.id not in reached]
+        if len(voters) - len(missing) <= len(voters) // 2:
+            why = "; ".join(
+                f"{_label(one)} at {self._unreachable_peers.failure_reason(one)}" for one in missing
+            )
+            urls = ",".join(f"{one.name}=URL" for one in missing)
+            return NotReadyReason(
+                f"no leader, for a majority of {len(voters)} voters is needed. Not reached: {why}",
+                f"start them; where all have moved, restart this one with --initial-cluster={urls}"
+                f"; {self._unreachable_peers.advice_without_quorum()}",
+            )
+        if own is not None and not self.transport.inbound_members():
+            urls = ",".join(own.peer_urls)
+            return NotReadyReason(
+                f"no other member connects to this one, which is listed at {urls}",
+                "start this one with a --listen-peer-urls that they reach; if the list is wrong, "
+                f"run `dqlite-py member update {own.id:x} --peer-urls URL` on another member",
+            )
+        return NotReadyReason("no leader has been elected yet", "see what the other members log")
+
+
+def _label(member: Member) -> str:
+    return f"{member.name or 'without a name'} ({member.id:x})"

@@ -1,0 +1,67 @@
+"""Read-only statistics of a running replica, for metrics and status reports."""
+
+from __future__ import annotations
+
+from dqlite_py.peers.contract import PeerCounters
+from dqlite_py.replica.assembly import ReplicaComponents
+from dqlite_py.replica.core.counters import ReplicaCounters
+
+
+class ReplicaStats:
+    """A read-only view of the replica's counters and gauges. Event loop only."""
+
+    def __init__(self, components: ReplicaComponents) -> None:
+        self._components = components
+
+    @property
+    def counters(self) -> ReplicaCounters:
+        """The totals that the replica's components have counted since the start."""
+        return self._components.counters
+
+    @property
+    def leader_changes_seen(self) -> int:
+        """How often this member has seen a new leader."""
+        return self._components.leadership.leader_changes_seen
+
+    @property
+    def pending_writes(self) -> int:
+        """The number of writes to the primary database that are queued or not yet committed."""
+        pipeline = self._components.leadership.primary_pipeline
+        return pipeline.pending_commands if pipeline is not None else 0
+
+    @property
+    def timed_out_reads(self) -> int:
+        """The number of linearizable reads that timed out waiting for their ReadIndex round."""
+        return self._components.read_barrier.timed_out_reads
+
+    @property
+    def retried_read_rounds(self) -> int:
+        """The number of times that a ReadIndex round was resent for lack of a response."""
+        return self._components.read_barrier.retried_rounds
+
+    @property
+    def reads_in_progress(self) -> int:
+        """The number of reads of the primary database that are running now."""
+        hosted = self._components.databases.primary
+        return 0 if hosted is None else hosted.db.active_reads
+
+    @property
+    def log_bytes_written(self) -> int:
+        """The number of bytes appended to the Raft log since the start."""
+        return self._components.storage.bytes_written
+
+    def peer_counters(self) -> dict[int, PeerCounters]:
+        """Return the transport's counters for each current peer, by member id."""
+        counters = self._components.transport.counters.peers
+        return {
+            member_id: counters[member_id]
+            for member_id in sorted(self._components.transport.peer_ids())
+        }
+
+    def recommended_election_timeouts_ms(self) -> dict[int, int]:
+        """Return the election timeout that each peer's RTT requires; 0 if no change is needed."""
+        return self._components.peer_latency.recommended_timeouts_ms()
+
+    def connected_peers(self) -> frozenset[int]:
+        """Return the ids of the peers to which this member is connected."""
+        return self._components.transport.connected_peers()

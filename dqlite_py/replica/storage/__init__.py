@@ -1,0 +1,1 @@
+"""The SQLite databases of one replica: their files, threads and temporary copies."""

@@ -1,0 +1,641 @@
+"""The set of databases on one replica: creating, opening, replacing and deleting their files.
+
+Database files live in the directory of the current generation. A received snapshot creates a new
+generation, and replacing the manifest switches to it (invariant "atomic snapshot"). Each database
+also has a base file, which records the log index up to which the database file is complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, classify_disk_error
+from dqlite_py.journal import base_index
+from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.journal.checksum_file import ChecksumFile
+from dqlite_py.journal.datadir import (
+    DAMAGED_DIRECTORY,
+    REPAIR_DIRECTORY,
+    TEMPORARY_DIRECTORY,
+    DataDir,
+)
+from dqlite_py.journal.reserve import DiskReserve
+from dqlite_py.journal.undo_file import UndoFile
+from dqlite_py.records import dataclass
+from dqlite_py.replica.contract import StateMachine
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, Catalog, DatabaseRecord
+from dqlite_py.replica.core.entries import CreateDatabaseEntry
+from dqlite_py.replica.core.free_space import require_journal_space, require_temporary_space
+from dqlite_py.replica.core.full_disk import retry_while_disk_full
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.storage.partial_transactions import SnapshotPartsFile, parts_file_record
+from dqlite_py.seams import Clock, Disk, Worker, WorkerFactory
+from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
+from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.temporary_files import TemporaryFiles
+from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums, page_checksum
+from dqlite_py.vfs.overflow import WalOverflow
+
+T = TypeVar("T")
+
+# In the data directory; what a crash leaves there goes at the next start.
+_MAX_DAMAGED_FILES = 3  # kept for inspection in the directory of damaged files
+_NEXT_SUFFIX = "-next"  # marks a file that is about to replace another
+# There may be hundreds of databases.
+_SMALL_CACHES = {"writer_cache_kib": 2048, "reader_cache_kib": 512}
+_MIN_OVERFLOW_SPACE_BYTES = 4 << 20  # free space needed to write overflow files again
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseSeams:
+    """The disks, threads and callbacks that a ``DatabaseSet`` needs to open databases."""
+
+    disk: Disk  # holds base files and copies of database files
+    file_disk: Disk  # holds SQLite's files; differs from ``disk`` only in simulations
+    workers: WorkerFactory
+    clock: Clock
+    machine_for: Callable[[DatabaseRecord], StateMachine]
+    warn: Callable[[str, dict[str, Any]], None]
+    open_main_file: Callable[..., Any] | None = None
+
+
+class DatabaseSet:
+    """All databases that one replica hosts, and the operations on their files. Event loop only."""
+
+    def __init__(
+        self,
+        seams: DatabaseSeams,
+        paths: DataDir,
+        files: Worker,
+        limits: ReplicaLimits,
+        reserve: DiskReserve,
+    ) -> None:
+        """``files`` is the worker thread for small durable file operations."""
+        self._overflow_disk = seams.disk  # temporary files must not use the reserve
+        self._seams = replace(
+            seams,
+            disk=reserve.disk,
+            file_disk=reserve.disk if seams.file_disk is seams.disk else seams.file_disk,
+            open_main_file=opener_retrying_on_disk_full(
+                seams.open_main_file, reserve.release_ballast
+            ),
+        )
+        # Bases that are not yet written for lack of space. Used by the checkpoint threads.
+        self._pending_bases: WeakKeyDictionary[HostedDatabase, BaseIndex] = WeakKeyDictionary()
+        self._paths = paths
+        self._files = files
+        self._limits = limits
+        self.generation = 0
+        self.operations_waiting_for_space = 0  # the applier may be blocked by one of them
+        # See ``FileRepairer.try_repair``.
+        self.try_repair: Callable[[CorruptFile], bool] = lambda _: False
+        self.primary: HostedDatabase | None = None  # set once it is open for SQL
+        self.primary_open = asyncio.Event()
+        self.wal_capacity = asyncio.Event()  # set while the virtual WALs are below the hard limit
+        self.wal_capacity.set()
+        # Stays set beyond the hard limit until etcd's writes have used up their headroom.
+        self.primary_wal_capacity = asyncio.Event()
+        self.primary_wal_capacity.set()
+        self.hosted: list[HostedDatabase] = []
+        self._nonempty_wals: dict[int, HostedDatabase] = {}  # by creation index
+        self._dropped: list[HostedDatabase] = []  # dropped, but not closed yet
+        self._truncated: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
+
+    def find_by_name(self, name: str) -> HostedDatabase | None:
+        """Return the database called ``name``, or None."""
+        for hosted in self.hosted:
+            if hosted.record.name == name:
+                return hosted
+        return None
+
+    def find_by_creation_index(self, index: int) -> HostedDatabase | None:
+        """Return the database that the entry at ``index`` created, or None if it was dropped."""
+        for hosted in self.hosted:  # the primary database comes first and usually matches
+            if hosted.record.creation_index == index:
+                return hosted
+        return None
+
+    def find_by_path(self, path: str) -> HostedDatabase | None:
+        """Return the database whose file is, or should be, at ``path``; None if there is none."""
+        for hosted in self.with_open_files:
+            if path in (hosted.db.path, self.file_path(self.generation, hosted.record)):
+                return hosted
+        return None
+
+    def generation_directory(self, generation: int) -> str:
+        """Return the directory of one generation's database files."""
+        return self._paths.generation_path(generation)
+
+    @property
+    def damaged_directory(self) -> str:
+        """The directory in which damaged files are kept after they have been replaced."""
+        return f"{self._paths.path}/{DAMAGED_DIRECTORY}"
+
+    def file_path(self, generation: int, record: DatabaseRecord) -> str:
+        """Return the path of a database's file."""
+        return self._paths.database_path(generation, record.file_name)
+
+    def base_file_path(self, generation: int, record: DatabaseRecord) -> str:
+        """Return the path of a database's base file."""
+        return self._paths.base_index_path(generation, record.file_name)
+
+    def checksum_file(self, generation: int, record: DatabaseRecord) -> ChecksumFile:
+        """Return the file that stores the checksums of a database's pages."""
+        path = self._paths.checksums_path(generation, record.file_name)
+        return ChecksumFile(self._seams.disk, path)
+
+    async def _run_when_space_allows(self, job: Callable[[], T]) -> T:
+        with suppress(DiskFull):
+            return await self._files.run(job)
+        self.operations_waiting_for_space += 1
+        try:
+            return await retry_while_disk_full(partial(self._files.run, job))
+        finally:
+            self.operations_waiting_for_space -= 1
+
+    async def wait_for_overflow_space(self) -> None:
+        """Wait while the disk is full and the virtual WALs hold twice their hard limit.
+
+        Pages that do not fit in an overflow file stay in memory, so this wait limits memory use.
+        """
+
+        def require_space() -> None:
+            if self._overflow_disk.free_bytes(self._paths.path) < _MIN_OVERFLOW_SPACE_BYTES:
+                raise DiskFull(path=self._paths.path, detail="no space for a large transaction")
+
+        if self.wal_bytes >= 2 * self._limits.wal_hard_limit_bytes:
+            await self._run_when_space_allows(require_space)
+
+    def _undo_file(self, record: DatabaseRecord) -> UndoFile:
+        path = self._paths.undo_path(self.generation, record.file_name)
+        return UndoFile(self._seams.disk, path, record.page_size)
+
+    def _remove_checksums(self, record: DatabaseRecord) -> None:
+        """Durably delete the checksums of a database file that has been replaced."""
+        self.checksum_file(self.generation, record).remove()
+        self._seams.disk.sync_dir(self.generation_directory(self.generation))
+
+    async def open_existing(
+        self, record: DatabaseRecord, *, has_other_servers: bool = False
+    ) -> HostedDatabase:
+        """Open an existing database file for replay, and add the database to the set.
+
+        Raises CorruptFile if the file or its base file is missing, or if the file is not a
+        database. If the cluster ``has_other_servers``, a missing or invalid database file is not an
+        error: the database is hosted on a placeholder, and runs no SQL until the file is repaired.
+        """
+        path = self.file_path(self.generation, record)
+        base_path = self.base_file_path(self.generation, record)
+        disk = self._seams.file_disk
+
+        def job() -> tuple[BaseIndex | None, bool]:
+            if disk.exists(path + _NEXT_SUFFIX):  # a crash interrupted the replacement of the file
+                if disk.exists(path):
+                    disk.unlink(
+                        path + _NEXT_SUFFIX
+                    )  # or a later start could mistake it for a lost file
+                else:
+                    own = base_index.load(self._seams.disk, base_path + _NEXT_SUFFIX)
+                    self._undo_file(record).remove()
+                    if own is not None:  # pragma: no branch - crash timing
+                        self._remove_checksums(record)
+                        base_index.store(self._seams.disk, base_path, own)
+                    disk.rename(path + _NEXT_SUFFIX, path)
+            return base_index.load(self._seams.disk, base_path), disk.exists(path)
+
+        base, exists = await self._run_when_space_allows(job)
+        if base is None or not (exists or has_other_servers):
+            raise CorruptFile(path=path, detail="database file or base index is missing")
+        try:
+            if not exists:
+                raise CorruptFile(path=path, detail="database file is missing")
+            hosted = await self._host(record, base)
+        except CorruptFile as error:
+            if error.path != path or not has_other_servers:  # pragma: no cover - rare corruption
+                raise
+            placeholder = f"{self._paths.path}/{REPAIR_DIRECTORY}/{record.file_name}-nothing"
+            image = Database.create_empty_image(record.page_size)
+            await self._run_when_space_allows(lambda: write_file_durably(disk, placeholder, image))
+            hosted = await self._host(record, base, placeholder)
+            hosted.damage.unusable_file_error = error
+        self.hosted.append(hosted)
+        return hosted
+
+    async def load_snapshot_parts(self, hosted: HostedDatabase, start: int) -> None:
+        """Load the transaction parts, if any, that came with the snapshot at index ``start``."""
+        record = parts_file_record(hosted.record)
+        path = self.file_path(self.generation, record)
+        base_path = self.base_file_path(self.generation, record)
+
+        def job() -> SnapshotPartsFile | None:
+            base = base_index.load(self._seams.disk, base_path)
+            if base is not None and base.index == start:
+                checksums = self.checksum_file(self.generation, record).load(base)
+                return SnapshotPartsFile(self._seams.file_disk, path, record.page_size, checksums)
+            self._remove_files([record])  # the log has been trimmed since that snapshot
+            return None
+
+        hosted.snapshot_parts = await self._run_when_space_allows(job)
+        if hosted.snapshot_parts is not None:
+            hosted.partial_indexes = hosted.snapshot_parts.log_indexes
+
+    async def create(self, index: int, entry: CreateDatabaseEntry) -> HostedDatabase:
+        """Create the database that the entry at ``index`` describes, or reopen it during replay.
+
+        The file and its directory are synced before the base file that makes it valid is written. A
+        damaged file is tolerated during replay: a later entry may drop the database, and the member
+        list that says whether a repair is possible is known only at the end of the log.
+        """
+        record = DatabaseRecord(entry.name, index, entry.page_size, entry.quota_bytes)
+        path = self.file_path(self.generation, record)
+        base_path = self.base_file_path(self.generation, record)
+        directory = self.generation_directory(self.generation)
+        has_begun = False  # after a failed attempt, an existing base file may not be durable
+
+        def job() -> None:
+            nonlocal has_begun
+            base = base_index.load(self._seams.disk, base_path)
+            if base is not None and base.index >= index and not has_begun:
+                return
+            if base is not None:  # a crash must not leave a base next to an incomplete file
+                self._seams.disk.unlink(base_path)
+            if has_begun:
+                self._seams.disk.sync_dir(directory)
+            has_begun = True
+            self._seams.disk.mkdir(directory)
+            write_file_durably(self._seams.file_disk, path, entry.first_page)
+            base = BaseIndex(index=index, last_write_index=index)
+            image = StreamingChecksums(record.page_size)
+            image.update(entry.first_page)
+            self.checksum_file(self.generation, record).store(base, image.checksums, ())
+            base_index.store(self._seams.disk, base_path, base)
+
+        await self._run_when_space_allows(job)
+        return await self.open_existing(record, has_other_servers=True)
+
+    async def _host(
+        self, record: DatabaseRecord, base: BaseIndex, path: str = ""
+    ) -> HostedDatabase:
+        own_path = self.file_path(self.generation, record)
+        seams = self._seams
+        machine = seams.machine_for(record)
+        checksum_file = self.checksum_file(self.generation, record)
+        undo = self._undo_file(record)
+
+        def job() -> PageChecksums:
+            nonlocal base
+            stored = checksum_file.load(base)
+            checksums = PageChecksums(record.page_size, None if stored is None else stored[:])
+            base = replace(base, entry_metadata=checksum_file.entry_metadata)
+            if not path:
+                restore_undo_pages(
+                    seams.file_disk,
+                    own_path,
+                    record.page_size,
+                    undo.saved_pages(base.index),
+                    checksums,
+                )
+                if checksum_file.is_durable and checksums.checksums == stored:
+                    checksums.unsaved_pages.clear()  # so that a start on a full disk keeps the checksums
+                self._store_checksums(record, base, checksums, checksum_file)
+            return checksums
+
+        checksums = await self._run_when_space_allows(job)
+        if checksum_file.repair_action:
+            fields = {
+                "file": own_path,
+                "database": record.name,
+                "detail": checksum_file.repair_action,
+            }
+            seams.warn("checksums of a database file damaged", fields)
+        path = path or own_path
+        database = Database(
+            path,
+            page_size=record.page_size,
+            clock=seams.clock,
+            open_main_file=seams.open_main_file,
+            overflow=WalOverflow(self._overflow_disk, f"{path}-overflow"),
+            temporary=self._temporary_files(record),
+            checksums=checksums,
+            large_commit_bytes=self._limits.multi_part_threshold_bytes,
+            **({} if machine.has_derived_state else _SMALL_CACHES),
+        )
+        return HostedDatabase(
+            record,
+            database,
+            checksum_file,
+            undo,
+            machine,
+            seams.workers,
+            self._limits,
+            base=base,
+            nonempty_wals=self._nonempty_wals,
+            try_repair=lambda error: self.try_repair(error),
+        )
+
+    def _temporary_files(self, record: DatabaseRecord) -> TemporaryFiles:
+        """Return a database's temporary files.
+
+        The primary database's journals have no free-space floor, because deleting keys must not
+        fail.
+        """
+        disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
+        journals = (
+            None
+            if record.name == PRIMARY_DATABASE
+            else partial(require_journal_space, disk, directory)
+        )
+        return TemporaryFiles(
+            disk, directory, partial(require_temporary_space, disk, directory), journals
+        )
+
+    def _store_checksums(
+        self,
+        record: DatabaseRecord,
+        base: BaseIndex,
+        checksums: PageChecksums,
+        checksum_file: ChecksumFile,
+    ) -> None:
+        """Durably store the checksums of the pages that were restored from the undo file.
+
+        Otherwise the stored checksums would describe newer pages once the undo file is rewritten.
+        """
+        if checksums.unsaved_pages:
+            try:
+                checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
+                checksums.unsaved_pages.clear()
+            except DiskFailed:  # a full disk must not prevent the server from starting
+                self._remove_checksums(record)
+
+    async def replace_damaged_file(
+        self,
+        hosted: HostedDatabase,
+        received: str,
+        base: BaseIndex,
+        checksums: array[int],
+        timestamp: str,
+    ) -> HostedDatabase:
+        """Replace a damaged database file by the one at ``received``, and open that for replay.
+
+        The new base is first written next to the old one. Then the damaged file is moved away, and
+        the new checksums, base and file are moved into place. Whichever file a crash leaves
+        therefore has its own base, and the log has the rest. The damaged file is kept under a name
+        that starts with ``timestamp``, along with the most recent earlier ones.
+        """
+        record = hosted.record
+        if (
+            base.last_write_index == hosted.last_write_index
+        ):  # otherwise the replay provides newer metadata
+            base = replace(base, entry_metadata=hosted.last_metadata)
+        steps = self._replacement_steps(record, received, base, checksums, timestamp)
+        await self._run_when_space_allows(partial(_resume, steps))
+        fresh = await self._host(record, base)
+        fresh.snapshot_parts = hosted.snapshot_parts
+        # Parts from a snapshot matter only if their transaction was still incomplete.
+        begun = [] if fresh.snapshot_parts is None else fresh.snapshot_parts.log_indexes
+        fresh.partial_indexes = (
+            begun if begun and begun[0] >= hosted.damage.retain_log_from else None
+        )
+        self.hosted[self.hosted.index(hosted)] = fresh
+        return fresh
+
+    def _replacement_steps(
+        self,
+        record: DatabaseRecord,
+        received: str,
+        base: BaseIndex,
+        checksums: array[int],
+        timestamp: str,
+    ) -> deque[Callable[[], None]]:
+        """Return the disk operations of ``replace_damaged_file`` as steps that can be retried."""
+        seams = self._seams
+        path = self.file_path(self.generation, record)
+        base_path = self.base_file_path(self.generation, record)
+        damaged_directory, directory = (
+            self.damaged_directory,
+            self.generation_directory(self.generation),
+        )
+        checksum_file = self.checksum_file(self.generation, record)
+        disk = seams.file_disk
+
+        def make_way() -> None:
+            base_index.store(seams.disk, base_path + _NEXT_SUFFIX, base)
+            disk.mkdir(damaged_directory)
+            for name in disk.listdir(damaged_directory)[: 1 - _MAX_DAMAGED_FILES]:
+                disk.unlink(f"{damaged_directory}/{name}")
+            disk.rename(received, path + _NEXT_SUFFIX)
+
+        def swap() -> None:
+            disk.sync_dir(directory)
+            if disk.exists(path):
+                disk.rename(path, f"{damaged_directory}/{timestamp}-{record.file_name}.sqlite")
+            disk.sync_dir(damaged_directory)
+            disk.sync_dir(directory)
+            self._undo_file(record).remove()  # it belongs to the damaged file
+            checksum_file.store(base, checksums, ())
+            base_index.store(seams.disk, base_path, base)
+            disk.rename(path + _NEXT_SUFFIX, path)
+
+        def tidy() -> None:
+            disk.sync_dir(directory)
+            seams.disk.unlink(base_path + _NEXT_SUFFIX)
+
+        return deque([make_way, swap, tidy])
+
+    async def store_base(self, hosted: HostedDatabase, base: BaseIndex) -> None:
+        """Durably record that the database file is complete up to ``base``. Raises DiskFull.
+
+        This runs on the checkpoint thread, because the caller may be cancelled, and the next
+        checkpoint must save undo pages for the base that is on disk by then. See invariant "durable
+        base".
+        """
+
+        def job() -> None:
+            self._pending_bases[hosted] = base
+            self.write_pending_base(hosted)
+
+        await hosted.checkpoint_worker.run(job)
+        hosted.advance_base(base)
+
+    def write_pending_base(self, hosted: HostedDatabase) -> None:
+        """(checkpoint thread) Write the base given to ``store_base``, unless it is already written.
+
+        After a failed write, either the old or the new base may be durable. No checkpoint may write
+        pages until that is settled, because an undo file is valid for only one base. Raises
+        DiskFull.
+        """
+        base = self._pending_bases.get(hosted)
+        if base is not None:
+            base_index.store(
+                self._seams.disk, self.base_file_path(self.generation, hosted.record), base
+            )
+            del self._pending_bases[hosted]
+            hosted.durable_base_index = base.index
+            hosted.undo_file.clear()
+
+    # --- dropping a database ----------------------------------------------------------------------
+    def mark_dropped(self, hosted: HostedDatabase) -> None:
+        """Hide a dropped database from lookups. A snapshot may still copy its file."""
+        self.hosted.remove(hosted)
+        self._dropped.append(hosted)
+
+    @property
+    def with_open_files(self) -> list[HostedDatabase]:
+        """All databases whose files are open, including dropped ones that are not closed yet."""
+        return [*self.hosted, *self._dropped]
+
+    def listed_in(self, catalog: Catalog) -> list[HostedDatabase]:
+        """Return the databases that ``catalog`` lists, including any that were dropped since.
+
+        The caller must have held the checkpointer's lock since that catalog was current.
+        """
+        wanted = {record.creation_index for record in catalog.databases}
+        return [hosted for hosted in self.with_open_files if hosted.record.creation_index in wanted]
+
+    async def close_dropped(self, hosted: HostedDatabase, index: int) -> None:
+        """Close the database that was dropped at ``index``, and free its disk space.
+
+        The files remain, nearly empty, because the log may still start before ``index``. Their base
+        is set to ``index``, so a replay writes nothing into them. The caller holds the
+        checkpointer's lock and has made a commit index that covers ``index`` durable. Raises
+        DiskFull, after which the call may be retried.
+        """
+        if hosted not in self._dropped:  # pragma: no cover - concurrent drop
+            return  # a snapshot has replaced all databases meanwhile
+        await self.store_base(hosted, BaseIndex(index, hosted.last_write_index))
+        await hosted.close()
+        self._dropped.remove(hosted)
+        self._nonempty_wals.pop(hosted.record.creation_index, None)
+        record, disk = hosted.record, self._seams.file_disk
+        path = self.file_path(self.generation, record)
+        await self._run_when_space_allows(lambda: truncate_file(disk, path, record.page_size))
+        self._truncated.append((index, record))
+
+    async def remove_obsolete_files(self, start: int) -> None:
+        """Delete the files that are obsolete now that the log is trimmed up to ``start``.
+
+        These are the files of databases dropped up to ``start``, and the transaction parts that
+        came with a snapshot. The log is never trimmed while such parts are still needed.
+        """
+        gone = [record for index, record in self._truncated if index <= start]
+        for hosted in self.hosted:
+            if hosted.snapshot_parts is not None:
+                hosted.snapshot_parts = None
+                gone.append(parts_file_record(hosted.record))
+        if gone:
+            self._truncated = [one for one in self._truncated if one[0] > start]
+            await self._run_when_space_allows(lambda: self._remove_files(gone))
+
+    def _remove_files(self, gone: list[DatabaseRecord]) -> None:
+        """Delete all files of these databases. A power failure may leave any subset of them."""
+        for record in gone:
+            self.checksum_file(self.generation, record).remove()
+            for disk, path in (
+                (self._seams.disk, self.base_file_path(self.generation, record)),
+                (self._seams.disk, self._paths.undo_path(self.generation, record.file_name)),
+                (self._seams.file_disk, self.file_path(self.generation, record)),
+            ):
+                if disk.exists(path):
+                    disk.unlink(path)
+
+    async def close(self) -> None:
+        """Close every database without writing anything."""
+        hosted, self.hosted = [*self.hosted, *self._dropped], []
+        self._dropped, self._truncated = [], []
+        self._nonempty_wals.clear()
+        for one in hosted:
+            await one.close()
+
+    async def remove_generation(self, generation: int) -> None:
+        """Delete the files of a generation that has been superseded."""
+        directory = self.generation_directory(generation)
+
+        def job() -> None:
+            self._seams.disk.rmtree(directory)
+            if self._seams.file_disk is not self._seams.disk:  # pragma: no cover - simulation only
+                self._seams.file_disk.rmtree(directory)
+
+        await self._run_when_space_allows(job)
+
+    @property
+    def wal_bytes(self) -> int:
+        """The memory that all virtual WALs use together."""
+        total = 0
+        for number, hosted in list(self._nonempty_wals.items()):
+            held = hosted.db.wal_bytes
+            total += held
+            if not held:
+                del self._nonempty_wals[number]
+        return total
+
+
+def _resume(steps: deque[Callable[[], None]]) -> None:
+    """Run and remove ``steps`` in order; after an error, another call repeats the failed one."""
+    while steps:
+        steps[0]()
+        steps.popleft()
+
+
+def require_base_committed(datadir: DataDir, name: str, base: int, commit: int) -> None:
+    """Raise CorruptFile if a database's base lies beyond the durable commit index."""
+    if commit < base:
+        raise CorruptFile(
+            path=datadir.raft_path,
+            detail=f"the durable commit index {commit} is below the base {base} of database "
+            f"{name}: part of the log is missing",
+        )
+
+
+def truncate_file(disk: Disk, path: str, length: int) -> None:
+    """Truncate a file, without syncing it. A missing file is ignored."""
+    if not disk.exists(path):
+        return
+    with closing(disk.open(path)) as file:
+        file.truncate(length)
+
+
+def restore_undo_pages(
+    disk: Disk,
+    path: str,
+    page_size: int,
+    pages: Iterable[tuple[int, bytes]],
+    checksums: PageChecksums,
+) -> None:
+    """Durably write undo pages into a closed database file, and update their checksums.
+
+    Raises DiskFailed.
+    """
+    file = None
+    try:
+        for number, image in pages:
+            file = file or disk.open(path)
+            file.pwrite(image, (number - 1) * page_size)
+            checksums.set_checksum(number, page_checksum(number, image))
+        if file is not None:
+            file.fdatasync()
+    except OSError as error:
+        raise classify_disk_error(path, error) from error
+    finally:
+        if file is not None:
+            file.close()
+
+
+def write_file_durably(disk: Disk, path: str, data: bytes) -> None:
+    """Write ``data`` to a new file at ``path``, replacing any old one, and sync it to disk."""
+    directory = path.rpartition("/")[0]
+    disk.mkdir(directory)
+    if disk.exists(path):
+        disk.unlink(path)
+    with closing(disk.open(path, create=True)) as file:
+        file.pwrite(data, 0)
+        file.fdatasync()
+    disk.sync_dir(directory)

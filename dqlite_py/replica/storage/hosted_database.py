@@ -1,0 +1,704 @@
+"""One database on one replica: its file, its threads and its position in the log.
+
+Only the writer thread changes the virtual WAL, so executing a batch, injecting frames and rolling
+back never overlap. ``speculation`` lists the batches that this member executed as leader, each with
+the term and index of its proposal. A committed entry that matches the first of them needs no
+injection (invariant "exact prefix").
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import field, replace
+from functools import partial
+from hashlib import sha256
+from typing import Any, TypeVar
+
+from dqlite_py.errors import (
+    CorruptFile,
+    InvariantBroken,
+    ReadersBusy,
+    ReadInterrupted,
+    RequestTimeout,
+    TooManyRequests,
+)
+from dqlite_py.journal.base_index import BaseIndex
+from dqlite_py.journal.checksum_file import ChecksumFile
+from dqlite_py.journal.undo_file import UndoFile
+from dqlite_py.loop.promise import Promise
+from dqlite_py.loop.tenants import CURRENT_TENANT
+from dqlite_py.records import dataclass
+from dqlite_py.replica.contract import DatabaseStatus, SqlConnection, StateMachine
+from dqlite_py.replica.core.catalog import DatabaseRecord
+from dqlite_py.replica.core.entries import FramesEntry
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.owned_tasks import FailStopWorker
+from dqlite_py.replica.storage.partial_transactions import SnapshotPartsFile
+from dqlite_py.replica.storage.read_scheduler import ReadAttempts, ReadScheduler
+from dqlite_py.seams import Worker, WorkerFactory
+from dqlite_py.sqlite.database import Database, WalPosition
+from dqlite_py.sqlite.readers import ReadCancellation
+from dqlite_py.sqlite.user.integrity import database_problems
+from dqlite_py.vfs import frames
+
+T = TypeVar("T")
+INFINITE_INDEX = 1 << 62  # higher than any log index
+_ROLLBACK_RETRY_S = 0.002
+_FREE_WAL_TRIES = 250
+_FREE_WAL_S = 0.05
+_SUSPENSION_S = 1.0  # how long tenants' reads pause so that a checkpoint can complete
+_DIGEST_CHUNK_BYTES = 1 << 20
+MAX_UNSAVED_CHECKSUMS = 65_536  # a few megabytes, while a file gets its first checksums
+
+
+@dataclass(slots=True)
+class WriteRequest:
+    """A queued write command, with the promise for its result and its deadline."""
+
+    command: Any
+    size_bytes: int
+    promise: Promise[Any]
+    deadline_s: float
+
+
+def _no_op() -> None:
+    """Do nothing. When this job has run, all earlier jobs of its worker have finished."""
+
+
+def _ignore_commit(_batch: SpeculativeBatch) -> None:
+    """Do nothing: the default commit callback of a batch."""
+
+
+@dataclass(slots=True, eq=False)
+class SpeculativeBatch:
+    """A batch that this leader has executed and proposed, but that is not yet committed."""
+
+    term: int
+    index: int
+    wal_position: WalPosition
+    metadata: bytes
+    batch_number: int
+    requests: list[WriteRequest] = field(default_factory=list)  # resolved when the batch commits
+    results: list[Any] = field(default_factory=list)
+    on_commit: Callable[[SpeculativeBatch], None] = _ignore_commit  # resolves the requests
+    is_resolved: bool = False
+
+
+@dataclass(slots=True)
+class FileDamage:
+    """The known damage to a database file, recorded until the file is replaced."""
+
+    page_numbers: set[int] = field(default_factory=set)  # 0 stands for an unknown page
+    retain_log_from: int = INFINITE_INDEX  # the replacement file is replayed from this index
+    unusable_file_error: CorruptFile | None = None  # set if the file is missing or cannot be used
+    # A page that a delta needed during replay was wrong. A later entry may still overwrite it.
+    missing_page_error: CorruptFile | None = None
+    is_unrepairable: bool = False  # no other member has an intact file
+
+
+class HostedDatabase:
+    """One database with its worker threads and its position in the log. Event loop only."""
+
+    def __init__(
+        self,
+        record: DatabaseRecord,
+        database: Database,
+        checksum_file: ChecksumFile,
+        undo: UndoFile,
+        machine: StateMachine,
+        workers: WorkerFactory,
+        limits: ReplicaLimits,
+        *,
+        base: BaseIndex,
+        nonempty_wals: dict[int, HostedDatabase],
+        try_repair: Callable[[CorruptFile], bool],
+    ) -> None:
+        """The database adds itself to ``nonempty_wals`` whenever its virtual WAL grows.
+
+        ``try_repair`` starts the repair of a damaged file, and returns whether one is possible.
+        """
+        self.record, self.db, self.machine = record, database, machine
+        self._checksum_file, self._nonempty_wals, self._try_repair = (
+            checksum_file,
+            nonempty_wals,
+            try_repair,
+        )
+        self.undo_file, self.base_index, self.last_write_index = (
+            undo,
+            base.index,
+            base.last_write_index,
+        )
+        self.last_metadata = self.base_metadata = (
+            base.entry_metadata
+        )  # of the last write; may be empty
+        self.durable_base_index = (
+            base.index
+        )  # the value in the base file; used by the checkpoint thread
+        # The newest write that local readers can see, committed or not. It is updated after the
+        # pages become visible.
+        self.visible_write_index = base.last_write_index
+        self.base_write_index = (
+            base.last_write_index
+        )  # the last write that the database file contains
+        self._first_unsaved = 0  # at or before the first write that the file lacks
+        self._unsaved_multi_part: list[
+            tuple[int, int]
+        ] = []  # first and last index of each transaction
+        # The log indexes of the parts of an incomplete multi-part transaction; None if there is
+        # none.
+        self.partial_indexes: list[int] | None = None
+        self.partial_indexes_at_base: list[int] = []  # the same, when the last checkpoint began
+        self.snapshot_parts: SnapshotPartsFile | None = None  # parts that precede the log
+        self.speculation: deque[SpeculativeBatch] = deque()
+        self.damage, self._limits = FileDamage(), limits
+        self._repair_ended = asyncio.Event()  # set when a repair has succeeded or failed
+        self.is_sql_open = self._recently_used = False
+        self._opening: asyncio.Future[None] | None = None
+        self._freeing: asyncio.Future[bool] | None = None  # may be queued behind a batch
+        self.writer: Worker = workers.create_worker(f"{record.name}-writer")
+        self.checkpoint_worker: Worker = FailStopWorker(
+            workers.create_worker(f"{record.name}-checkpoint")
+        )
+        self._make_readers(workers)
+        self._tenants_suspended: asyncio.TimerHandle | None = None
+        # One slot for each read on a caller's thread. The primary database allows no such reads.
+        self._caller_thread_slots = (
+            [] if machine.has_derived_state else list(range(limits.max_caller_thread_readers))
+        )
+        # Each batch gets a number before it executes. ``read_committed`` waits until the newest
+        # batch that it may have seen has finished.
+        self.batch_number = self.finished_batch_number = self.rollback_count = 0
+        self._batch_waiters: list[tuple[int, asyncio.Future[bool]]] = []
+        self._rollback: asyncio.Future[None] | None = None
+        self.is_rolling_back = False  # a rollback has been requested and has not finished
+
+    def _make_readers(self, workers: WorkerFactory) -> None:
+        """Create the reader threads. On the primary database, SQL and etcd have separate pools."""
+
+        def pool(role: str, size: int) -> list[Worker]:
+            return [workers.create_worker(f"{self.record.name}-{role}-{n}") for n in range(size)]
+
+        size = self._limits.reader_threads
+        if self.machine.has_derived_state:
+            own, for_sql = pool("reader", size), pool("sql-reader", size)
+            self._readers = own + for_sql
+            self._read_scheduler, self._tenant_read_scheduler = (
+                ReadScheduler(own),
+                ReadScheduler(for_sql),
+            )
+        else:
+            self._readers = pool("reader", size + 1)  # one user may occupy all but one
+            self._read_scheduler = self._tenant_read_scheduler = ReadScheduler(self._readers)
+
+    def status(self) -> DatabaseStatus:
+        """Return the database's name, size, quota and last write index."""
+        record = self.record
+        return DatabaseStatus(
+            record.name, self.db.size_bytes, record.quota_bytes, self.last_write_index
+        )
+
+    def set_quota(self, quota_bytes: int) -> None:
+        """Set the size quota in the database's record and in its state machine."""
+        self.record = replace(self.record, quota_bytes=quota_bytes)
+        self.machine.set_quota(quota_bytes)
+
+    # --- following the log ------------------------------------------------------------------
+    def verify_log_prefix(
+        self, index: int, entry: FramesEntry, entry_term: int, previous: int
+    ) -> None:
+        """Verify that ``entry`` was produced in ``entry_term``, on top of the write at
+        ``previous``.
+
+        Raises InvariantBroken otherwise, because page images on another prefix would corrupt the
+        file.
+        """
+        if entry.term != entry_term or entry.previous_index != previous:
+            raise InvariantBroken(
+                detail=f"entry {index} of {self.record.name} was made on frames "
+                f"{entry.previous_index} in term {entry.term}, but stands in term {entry_term} "
+                f"after frames {previous}"
+            )
+
+    async def inject_frames(self, batches: Sequence[tuple[int, FramesEntry]]) -> None:
+        """Append committed page images to the virtual WAL, in order, and make them visible.
+
+        Any speculation must have been rolled back. If a multi-part transaction is incomplete, this
+        must be its last part, and all earlier parts must have been injected.
+        """
+        assert not self.speculation
+        assert not self.is_rolling_back
+
+        def job() -> list[CorruptFile | None]:
+            return [self.db.inject_encoded(entry.frames) for _, entry in batches]
+
+        size_bytes = sum(frames.decode_cost_bytes(entry.frames) for _, entry in batches)
+        inline = size_bytes <= self._limits.max_inline_job_bytes
+        errors = await (self.writer.run_inline_if_idle(job) if inline else self.writer.run(job))
+        for damage in filter(None, errors):
+            self._handle_missing_page(damage)
+        self._nonempty_wals[self.record.creation_index] = self
+        self._track_first_unsaved(batches[0][0])
+        self.last_write_index = self.visible_write_index = batches[-1][0]
+        self.last_metadata = batches[-1][1].metadata
+
+    def _handle_missing_page(self, error: CorruptFile) -> None:
+        """Handle a delta whose base page is damaged: the file needs repair.
+
+        See invariant "exact delta base".
+        """
+        if not self.is_sql_open:
+            self.damage.missing_page_error = self.damage.missing_page_error or error
+        elif not self._try_repair(error):  # pragma: no cover - tested on real servers
+            raise error
+
+    def _track_first_unsaved(self, index: int) -> None:
+        """Track the first entry that the file lacks, after a transaction ended at ``index``."""
+        unfinished, self.partial_indexes = self.partial_indexes, None
+        if unfinished:
+            self._unsaved_multi_part.append((unfinished[0], index))
+            index = unfinished[0]
+        if self.last_write_index == self.base_write_index:
+            self._first_unsaved = index
+
+    async def inject_part(self, part: bytes) -> None:
+        """Inject one part of an incomplete transaction. Readers cannot see its pages yet."""
+        await self.writer.run(lambda: self.db.stage_frames(frames.decode(part)))
+        self._nonempty_wals[self.record.creation_index] = self
+
+    async def discard_partial_transaction(self) -> None:
+        """Discard the parts of an incomplete transaction, if any, because it was aborted."""
+        if self.partial_indexes is not None:
+            self.partial_indexes = None
+            if self.db.staged_batches:
+                await self.writer.run(self.db.discard_staged_frames)
+
+    def store_checksums(self, base: BaseIndex) -> None:
+        """(checkpoint thread) Durably store the file's page checksums as of ``base``."""
+        checksums = self.db.checksums
+        self._checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
+        checksums.unsaved_pages.clear()
+
+    def advance_base(self, base: BaseIndex) -> None:
+        """Record that the database file is durably complete up to ``base``."""
+        self.base_index, self.base_write_index, self.base_metadata = (
+            base.index,
+            base.last_write_index,
+            base.entry_metadata,
+        )
+        self._unsaved_multi_part = [one for one in self._unsaved_multi_part if one[1] > base.index]
+        # A multi-part transaction that the file lacks may have begun before the base.
+        self._first_unsaved = min(
+            [base.index + 1, *(first for first, _ in self._unsaved_multi_part)]
+        )
+
+    def skip_checkpointed_entry(self, index: int, entry: FramesEntry) -> None:
+        """Skip an entry that the file already contains, but record its metadata if needed."""
+        if index == self.base_write_index:
+            self.base_metadata = entry.metadata
+            if index == self.last_write_index:
+                self.last_metadata = entry.metadata
+
+    @property
+    def first_needed_log_index(self) -> int:
+        """The first log index that this database still needs for a replay or a repair."""
+        first = (
+            INFINITE_INDEX
+            if self.last_write_index == self.base_write_index
+            else self._first_unsaved
+        )
+        first = min(first, self.damage.retain_log_from)
+        return min(first, self.partial_indexes[0]) if self.partial_indexes else first
+
+    def add_speculative_batch(self, batch: SpeculativeBatch) -> None:
+        """Record a batch that this member has executed and just proposed."""
+        self._nonempty_wals[self.record.creation_index] = self
+        self.speculation.append(batch)
+        self.visible_write_index = batch.index
+
+    def commit_speculative_batch(self, term: int, index: int) -> SpeculativeBatch | None:
+        """Mark the oldest speculative batch as committed and return it, if it is (term, index).
+
+        Returns None if the committed entry is not that batch.
+        """
+        if not self.speculation:
+            return None
+        head = self.speculation[0]
+        if head.index != index or head.term != term:
+            return None
+        self.speculation.popleft()
+        self.db.set_committed(head.wal_position)
+        self._track_first_unsaved(index)
+        self.last_write_index, self.last_metadata = index, head.metadata
+        return head
+
+    async def open_sql(self) -> None:
+        """Allow SQL, now that all frames up to the durable commit index have been replayed."""
+        if self.damage.missing_page_error is not None and self.db.has_lost_pages():
+            self.damage.unusable_file_error = (
+                self.damage.unusable_file_error or self.damage.missing_page_error
+            )
+        if self.damage.unusable_file_error is not None:
+            raise self.damage.unusable_file_error
+        if self.machine.has_derived_state:
+            await self.writer.run(lambda: self.db.open_sql(readers=len(self._readers)))
+        else:
+            self.db.end_replay(readers=len(self._readers) + len(self._caller_thread_slots))
+        self.is_sql_open = True
+
+    async def open_connections(self) -> None:
+        """Open the database's SQLite connections if they were closed while it was idle."""
+        if self.damage.unusable_file_error is not None:  # pragma: no cover - concurrent file swap
+            raise self.damage.unusable_file_error
+        self._recently_used = True
+        if self.db.is_dormant:
+            # All callers share one job. Thousands of jobs would fill the writer's queue, and a
+            # batch that cannot be queued stops the replica.
+            if self._opening is None or self._opening.done():
+                self._opening = self.writer.run(self.db.ensure_connections)
+                # Retrieve the error, as the caller may be cancelled. The next caller gets it again.
+                self._opening.add_done_callback(lambda done: done.cancelled() or done.exception())
+            await asyncio.shield(self._opening)
+
+    async def close_idle_connections(self) -> None:
+        """Close the SQLite connections if the database has been idle since the previous call.
+
+        The primary database is never closed. No checkpoint may be running.
+        """
+        wanted, self._recently_used = self._recently_used or bool(self.speculation), False
+        # Waiting behind a user's statement would delay the checkpoints of all databases.
+        wanted = (
+            wanted or self.batch_number > self.finished_batch_number or self.db.has_open_transaction
+        )
+        if not (wanted or self.machine.has_derived_state or self.db.is_dormant or self._rollback):
+            await self.writer.run(self.db.close_idle_connections)
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether the file lacks committed writes, or the virtual WAL holds memory."""
+        return self.last_write_index != self.base_write_index or self.db.wal_bytes > 0
+
+    # --- rollback ---------------------------------------------------------------------------
+    async def wait_for_rollback(self) -> None:
+        """Wait until no rollback is in progress."""
+        while self._rollback is not None:
+            await asyncio.shield(self._rollback)
+
+    def begin_rollback(self) -> None:
+        """Discard the speculative batches. A task must then run ``finish_rollback``."""
+        assert self._rollback is None
+        self._rollback = asyncio.get_running_loop().create_future()
+        self.is_rolling_back = True
+        self.speculation.clear()
+        self.visible_write_index = self.last_write_index
+
+    async def finish_rollback(self) -> None:
+        """Reset the virtual WAL to the committed position, so that injection can continue.
+
+        The job queues behind any executing batch. Readers of the speculative state are interrupted,
+        and the rollback is retried until all of them have ended.
+        """
+        rolling = self._rollback
+        assert rolling is not None
+        while True:
+            try:
+                await self.writer.run(self.db.rollback_to_committed)
+            except ReadersBusy:  # pragma: no cover - stuck reader
+                await asyncio.sleep(_ROLLBACK_RETRY_S)
+                continue
+            except CorruptFile as error:  # the rollback succeeded, but reopening failed
+                if not self._try_repair(error):
+                    raise
+            break
+        self.rollback_count += 1
+        self.finished_batch_number = self.batch_number
+        waiters, self._batch_waiters = self._batch_waiters, []
+        self._rollback, self.is_rolling_back = None, False
+        rolling.set_result(None)
+        for _, waiter in waiters:
+            if not waiter.done():  # pragma: no branch - shutdown race
+                waiter.set_result(False)
+
+    async def wait_for_repair(self, error: CorruptFile, within_s: float = 0.0) -> None:
+        """Wait for the repair of the damage that a reader found. This method always raises.
+
+        It raises ReadInterrupted when the file has been replaced, so that the reader retries, and
+        ``error`` if no repair is possible. It raises RequestTimeout after ``within_s``, which
+        defaults to the request timeout.
+        """
+        if not self._try_repair(error):  # pragma: no cover - tested on real servers
+            raise error
+        try:
+            async with asyncio.timeout(within_s or self._limits.request_timeout_s):
+                await self._repair_ended.wait()
+        except TimeoutError:
+            raise RequestTimeout from None
+        raise error if self.damage.is_unrepairable else ReadInterrupted
+
+    def mark_unrepairable(self) -> None:
+        """Fail all readers that wait for a repair, because no member has an intact file."""
+        self.damage.is_unrepairable = True
+        self._repair_ended.set()
+
+    # --- reading ----------------------------------------------------------------------------
+    def finish_batches_up_to(self, number: int) -> None:
+        """Record that all batches up to ``number`` have committed or changed nothing."""
+        if number <= self.finished_batch_number:
+            return
+        self.finished_batch_number = number
+        if self._batch_waiters:
+            keep = []
+            for wanted, waiter in self._batch_waiters:
+                if wanted > number:
+                    keep.append((wanted, waiter))
+                elif not waiter.done():
+                    waiter.set_result(True)
+            self._batch_waiters = keep
+
+    async def read(self, query: Callable[[SqlConnection], T]) -> T:
+        """Run ``query`` in a read transaction on a reader thread, and retry it if it is
+        interrupted.
+
+        Raises ReadInterrupted if the database is closed, or ReadOvertaken after too many
+        interruptions.
+        """
+        attempts = ReadAttempts()
+
+        def job(stop: ReadCancellation) -> T:
+            attempts.begin(stop)
+            return self.db.read(query, stop=stop)
+
+        while True:
+            await self.wait_for_rollback()
+            if not self.is_sql_open:  # pragma: no cover - concurrent file swap
+                raise ReadInterrupted
+            try:
+                await self.open_connections()
+                return await self._run_read(job)
+            except CorruptFile as error:
+                await self.wait_for_repair(error)  # pragma: no cover - rare corruption
+            except ReadInterrupted:  # pragma: no cover - rare race
+                attempts.record_interruption()
+                await asyncio.sleep(_ROLLBACK_RETRY_S)
+
+    async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
+        """Run ``query``, and return its result once every batch that it may have seen is committed.
+
+        See invariant "respond after commit".
+        """
+        return (await self.read_committed_with_index(query))[0]
+
+    async def read_committed_with_index(self, query: Callable[[SqlConnection], T]) -> tuple[T, int]:
+        """Like ``read_committed``, but also return the newest index that was certainly seen."""
+        attempts = ReadAttempts()
+        while True:
+            await self.wait_for_rollback()
+            if not self.is_sql_open:
+                raise ReadInterrupted
+            rollbacks = self.rollback_count
+            seen: list[int] = []
+            newest: list[int] = []
+
+            def job(
+                stop: ReadCancellation, seen: list[int] = seen, newest: list[int] = newest
+            ) -> T:
+                attempts.begin(stop)
+                newest.append(self.visible_write_index)  # the snapshot includes this
+                return self.db.read(query, lambda: seen.append(self.batch_number), stop)
+
+            try:
+                await self.open_connections()
+                result = await self._run_read(job)
+            except CorruptFile as error:
+                await self.wait_for_repair(error)
+            except ReadInterrupted:
+                attempts.record_interruption()
+                await asyncio.sleep(_ROLLBACK_RETRY_S)
+                continue
+            if rollbacks == self.rollback_count and await self._wait_for_batch(seen[-1]):
+                return result, newest[-1]
+
+    def _run_read(self, job: Callable[[ReadCancellation], T]) -> Awaitable[T]:
+        if CURRENT_TENANT.get() is None:
+            return self._read_scheduler.run(job)
+
+        def as_tenant(stop: ReadCancellation) -> T:
+            if self._tenants_suspended is not None:
+                raise ReadInterrupted
+            stop.must_yield = partial(self._must_tenant_yield, self.db.wal_bytes)
+            return job(stop)
+
+        return self._tenant_read_scheduler.run(as_tenant)
+
+    def _must_tenant_yield(self, wal_bytes_at_start: int) -> bool:
+        """(reader) Return whether a tenant's query must release its snapshot.
+
+        On the primary database it must do so long before the pages that it pins would block etcd's
+        writes.
+        """
+        if self._tenants_suspended is not None:
+            return True
+        if not self.machine.has_derived_state:
+            return False
+        wal_bytes, limits = self.db.wal_bytes, self._limits
+        has_grown = wal_bytes - wal_bytes_at_start >= limits.wal_soft_limit_bytes
+        return has_grown and 2 * wal_bytes >= limits.wal_hard_limit_bytes
+
+    def suspend_tenant_reads(self) -> None:
+        """Interrupt tenants' queries and briefly admit none, so that a checkpoint can complete."""
+        if self._tenants_suspended is not None:
+            self._tenants_suspended.cancel()
+        loop = asyncio.get_running_loop()
+        self._tenants_suspended = loop.call_later(_SUSPENSION_S, self._resume_tenant_reads)
+
+    def _resume_tenant_reads(self) -> None:
+        self._tenants_suspended = None
+
+    async def _wait_for_batch(self, number: int) -> bool:
+        if number <= self.finished_batch_number and self._rollback is None:
+            return True
+        waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._batch_waiters.append((number, waiter))
+        return await waiter
+
+    def read_on_caller_thread(self, query: Callable[[SqlConnection], T | None]) -> T | None:
+        """(any thread) Run a one-statement query on the calling thread, as a fast path.
+
+        Returns None if the caller must use ``read`` instead: the query may have seen uncommitted
+        data, the connections are closed, a rollback is running, or ``max_caller_thread_readers``
+        reads are already running.
+        """
+        if not self.is_sql_open or self.db.is_dormant or not self._caller_thread_slots:
+            return None
+        self._recently_used = True
+        rollbacks = self.rollback_count
+        slots: list[int] = []
+        try:
+            # Another thread may have taken the last slot. The single call cannot be interrupted
+            # halfway; see ``ReaderPool.read``.
+            slots.extend(map(list.pop, (self._caller_thread_slots,)))
+            result = self.db.read_statement(query)
+        except (IndexError, ReadInterrupted, TooManyRequests):
+            return None  # pragma: no cover - idle database
+        finally:
+            self._caller_thread_slots += slots
+        # The event loop runs concurrently. It counts a batch before executing it, and counts a
+        # rollback before marking its batches finished, so read these in the opposite order.
+        finished = self.batch_number <= self.finished_batch_number and self._rollback is None
+        return result if finished and rollbacks == self.rollback_count else None
+
+    def read_inline(self, query: Callable[[SqlConnection], T]) -> tuple[T, int] | None:
+        """Run a short one-statement query on the event loop, as a fast path.
+
+        Returns the result and the newest index that the query certainly saw. Returns None if the
+        caller must use ``read`` instead: uncommitted data is visible, the connections are closed,
+        or a rollback is running.
+        """
+        settled = self.batch_number <= self.finished_batch_number and self._rollback is None
+        if not settled or not self.is_sql_open or self.db.is_dormant:
+            return None
+        self._recently_used = True
+        newest = self.visible_write_index  # the snapshot includes this
+        try:
+            return self.db.read_inline(query, is_one_statement=True), newest
+        except ReadInterrupted:
+            return None
+        # The caller falls back to ``read``, which waits for the repair.
+        except CorruptFile as error:  # pragma: no cover - tested on real servers
+            if not self._try_repair(error):
+                raise
+            return None
+
+    async def free_wal(self, *, interrupt_after_s: float, insist: bool) -> None:
+        """After a complete checkpoint, free the memory of the checkpointed pages.
+
+        Overlapping readers could prevent that forever, so new reads are paused briefly and readers
+        older than ``interrupt_after_s`` are interrupted. If readers remain, the WAL is left for the
+        next checkpoint; with ``insist``, the attempt is repeated for a while.
+        """
+        if await self._try_free_wal():
+            return
+        self.db.pause_readers()
+        try:
+            for _ in range(_FREE_WAL_TRIES if insist else 1):
+                self.db.interrupt_readers(interrupt_after_s)
+                await asyncio.sleep(_ROLLBACK_RETRY_S)
+                if await self._try_free_wal():  # pragma: no branch - stuck reader
+                    return
+        finally:
+            self.db.resume_readers()
+
+    async def _try_free_wal(self) -> bool:
+        """Try to free the WAL. Return False only if readers prevent it.
+
+        If the writer is busy, this returns True, because the writer frees the WAL before each
+        batch.
+        """
+        database = self.db
+        if self._rollback is not None or database.has_open_transaction or database.staged_batches:
+            return True
+        if not database.checkpointed_wal_bytes:
+            return True
+        if self._freeing is not None and self._freeing.done():  # an earlier attempt finished late
+            self._freeing.result()
+            self._freeing = None
+        if self._freeing is None:
+            self._freeing = self.writer.run(database.restart_wal)
+        if not (await asyncio.wait([self._freeing], timeout=_FREE_WAL_S))[0]:
+            return True
+        freeing, self._freeing = self._freeing, None
+        freeing.result()
+        return not (database.checkpointed_wal_bytes and database.active_reads)
+
+    async def check_integrity(self) -> list[str]:
+        """Run SQLite's integrity check and return the problems that it reports."""
+        await self.open_connections()
+        return await self._read_scheduler.run(lambda _stop: self.db.read(database_problems))
+
+    async def check_pages(self, first: int, count: int) -> int:
+        """Verify the checksums of ``count`` pages from ``first``; return how many were checked.
+
+        No checkpoint may run meanwhile. Checksums computed for pages that had none are stored
+        periodically, and at the end of the file.
+        """
+
+        def job() -> int:
+            checked = self.db.verify_pages(first, count)
+            unsaved = len(self.db.checksums.unsaved_pages)
+            if unsaved > (MAX_UNSAVED_CHECKSUMS if checked == count else 0):
+                self.store_checksums(
+                    BaseIndex(self.base_index, self.base_write_index, self.base_metadata)
+                )
+            return checked
+
+        return await self.checkpoint_worker.run(job)
+
+    async def file_digest(self) -> tuple[bytes, int]:
+        """Return the SHA-256 and size of the database file. No checkpoint may run meanwhile."""
+
+        def job() -> tuple[bytes, int]:
+            digest = sha256()
+            size_bytes = self.db.copy_file(digest.update, _DIGEST_CHUNK_BYTES)
+            return digest.digest(), size_bytes
+
+        return await self.checkpoint_worker.run(job)
+
+    # --- closing ----------------------------------------------------------------------------------
+    async def close(self) -> None:
+        """Close all connections and stop the threads, without writing anything."""
+        self.is_sql_open = False
+        self._read_scheduler.close()
+        self._tenant_read_scheduler.close()
+        while True:
+            try:
+                await self.writer.run(self.db.close)
+            except ReadersBusy:  # pragma: no cover - stuck reader
+                await asyncio.sleep(_ROLLBACK_RETRY_S)
+                continue
+            break
+        # A base file may still be being written for a caller that was cancelled.
+        await self.checkpoint_worker.run_inline_if_idle(_no_op)
+        for worker in (self.writer, self.checkpoint_worker, *self._readers):
+            worker.close()
+        self._repair_ended.set()

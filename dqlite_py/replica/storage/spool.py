@@ -1,0 +1,93 @@
+"""A temporary file for a query result that is too large to hold in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import closing, suppress
+from typing import Any
+
+from dqlite_py.crc32 import crc32
+from dqlite_py.errors import CopyRefused, CorruptFile, DiskFailed, DiskFull, ReadInterrupted
+from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS, require_temporary_space
+from dqlite_py.seams import Disk, Worker
+
+
+class ResultSpool:
+    """A temporary file for a query result that is too large for memory. The owner closes it.
+
+    Spooling lets a read transaction end as soon as SQLite has produced all rows, however slow the
+    client is, so the read does not pin pages in the WAL. The file is created by the first write. It
+    is reopened for each chunk, because a query may outlive its client and must not write to a
+    descriptor that has been reused.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        path: str,
+        files: Worker,
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+    ) -> None:
+        """``files`` is the worker that reads the file; ``spawn`` runs its deletion."""
+        self._disk = disk
+        self._path = path
+        self._files = files
+        self._spawn = spawn
+        self._size_bytes = 0
+        self._checksums: dict[int, int] = {}  # of the chunks, by offset
+        self._exists = self._closed = False
+
+    # --- writing, on the reader thread ------------------------------------------------------------
+    def restart(self) -> None:
+        """(reader) Discard the chunks written so far, because the query is being retried."""
+        self._size_bytes = 0
+        self._checksums.clear()
+
+    def append(self, data: bytes) -> None:
+        """(reader) Append a chunk. Raises CopyRefused if the disk lacks space."""
+        try:
+            directory = self._path.rpartition("/")[0]
+            if not self._exists:
+                self._disk.mkdir(directory)
+            require_temporary_space(self._disk, directory, len(data))
+            file = self._disk.open(self._path, create=not self._exists)
+            self._exists = True
+            try:
+                file.pwrite(data, self._size_bytes)
+            finally:
+                file.close()
+        except OSError as error:  # pragma: no cover - disk error
+            if self._closed:
+                raise ReadInterrupted from error
+            if error.errno in NO_SPACE_ERRNOS:
+                raise CopyRefused from error
+            raise DiskFailed(path=self._path, detail=str(error)) from error
+        self._checksums[self._size_bytes] = crc32(data)
+        self._size_bytes += len(data)
+
+    # --- reading, on the event loop ---------------------------------------------------------------
+    async def read(self, offset: int, length: int) -> bytes:
+        """(loop) Return a chunk that was appended. Raises CorruptFile if it is damaged."""
+        expected = self._checksums[offset]
+
+        def job() -> tuple[bytes, int]:
+            with closing(self._disk.open(self._path)) as file:
+                data = file.pread(length, offset)
+            return data, crc32(data)
+
+        data, checksum = await self._files.run(job)
+        if len(data) != length:  # pragma: no cover - defensive
+            raise CorruptFile(path=self._path, detail=f"the answer ends before {offset + length}")
+        if checksum != expected:
+            raise CorruptFile(path=self._path, detail=f"the rows at {offset} have a wrong checksum")
+        return data
+
+    def close(self) -> None:
+        """(loop) Delete the file in the background."""
+        self._closed = True
+        if self._exists:
+            self._spawn(self._remove())
+
+    async def _remove(self) -> None:
+        with suppress(DiskFull):  # the next start deletes it
+            await self._files.run(lambda: self._disk.unlink(self._path))

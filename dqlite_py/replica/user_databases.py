@@ -1,0 +1,467 @@
+"""The user databases, addressed by name: creating, dropping, writing and reading them.
+
+A creation, a drop and a quota change are each a log entry. The leader proposes one at a time, after
+the previous one is applied, so that two databases never get the same name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import msgpack
+
+from dqlite_py.errors import (
+    DatabaseExists,
+    DatabaseNotFound,
+    Fatal,
+    InvalidDatabaseName,
+    LeaderChanged,
+    NotLeader,
+    PeerFailed,
+    ReadInterrupted,
+    ReadOvertaken,
+    RequestTimeout,
+    TooManyDatabases,
+)
+from dqlite_py.journal.datadir import EXPORT_DIRECTORY
+from dqlite_py.journal.raft_storage import RaftStorage
+from dqlite_py.raft import RawNode
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, SqlConnection, StateMachine
+from dqlite_py.replica.copy.export import DatabaseExporter
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.owned_tasks import FileWorker
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.storage.scratch import ScratchDirectory
+from dqlite_py.replica.storage.spool import ResultSpool
+from dqlite_py.replica.write.leadership import Leadership
+from dqlite_py.replica.write.pipeline import WritePipeline
+from dqlite_py.replica.write.routing import LeaderRouter
+from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.sqlite.readers import ReadCancellation, StreamedRead
+from dqlite_py.vfs.file_header import empty_database_image
+
+T = TypeVar("T")
+DATABASE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+_RETRY_S = 0.002
+_DROP_GRACE_S = 0.5
+# Separate calls, because a leader of an older version would fail on an additional field.
+_CREATE_WITH_FOREIGN_KEYS_CALL: Final = "database.create.foreign_keys"
+_DROP_UNWRITTEN_CALL: Final = "database.drop.unwritten"
+
+
+class StreamingQuery(StreamedRead):
+    """A query that may send rows to its client before it has finished.
+
+    Rows may be sent once everything in the query's snapshot is committed (invariant "respond after
+    commit"). From then on the query cannot be restarted, so it is interrupted only when the virtual
+    WALs are full. For the same reason, it does not start sending while they are full.
+    """
+
+    def __init__(
+        self,
+        hosted: HostedDatabase,
+        query: Callable[[SqlConnection, StreamingQuery], None],
+        notify: Callable[[Callable[[], None]], None],
+        has_wal_capacity: Callable[[], bool],
+    ) -> None:
+        """``notify`` schedules a callback on the event loop from a reader thread."""
+        self.notify = notify
+        self._has_wal_capacity = has_wal_capacity
+        self.has_sent_rows = self.has_ended = False
+        self.last_write_index = 0  # the newest entry that the query certainly saw
+        self._hosted = hosted
+        self._query = query
+        self._stop: ReadCancellation | None = None
+        self._batch_number = self._rollbacks = 0
+
+    def on_start(self, stop: ReadCancellation | None) -> None:
+        """(reader) Record the database's state before an attempt; see ``StreamedRead``."""
+        if not self.has_sent_rows:
+            self._stop, self._rollbacks = stop, self._hosted.rollback_count
+            self.last_write_index = self._hosted.visible_write_index  # the snapshot includes this
+
+    def __call__(self, session: SqlConnection) -> None:
+        """(reader) Run the query. Raises ReadOvertaken on a retry after rows were sent."""
+        if self.has_sent_rows:
+            if not self.has_ended:  # pragma: no branch - rare race
+                raise ReadOvertaken
+            # Only later writes were rolled back, so the rows remain valid.
+            return  # pragma: no cover
+        self._batch_number = self._hosted.batch_number  # the snapshot has no later batch
+        self.has_ended = False  # an earlier attempt may have ended before a rollback
+        self._query(session, self)
+        self.has_ended = True
+
+    @property
+    def should_yield(self) -> bool:
+        """(reader) Whether the query should release its thread and snapshot.
+
+        That is so if other reads wait for the thread, the query is being stopped, or the WALs are
+        full.
+        """
+        stop = self._stop
+        ends = stop is not None and (stop.has_waiters or stop.cancelled or stop.interrupted)
+        return ends or not self._has_wal_capacity()
+
+    def try_start_sending(self) -> bool:
+        """(reader) Return whether rows may be sent. After True, the query is never restarted."""
+        if not self.has_sent_rows:
+            # The order of these reads matters. A rollback is flagged before its batches count as
+            # finished, and it cannot complete while this query runs.
+            hosted = self._hosted
+            finished = self._batch_number <= hosted.finished_batch_number
+            rolled_back = hosted.is_rolling_back or hosted.rollback_count != self._rollbacks
+            self.has_sent_rows = finished and not rolled_back and self._has_wal_capacity()
+            if self.has_sent_rows and self._stop is not None:
+                self._stop.is_protected = True
+        return self.has_sent_rows
+
+
+class UserDatabases:
+    """Manages and accesses all databases except the primary one, by name. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        databases: DatabaseSet,
+        leadership: Leadership,
+        driver: RaftDriver,
+        router: LeaderRouter,
+        storage: RaftStorage,
+        exporter: DatabaseExporter,
+    ) -> None:
+        self._env = env
+        self._raft = raft
+        self._databases = databases
+        self._leadership = leadership
+        self._driver = driver
+        self._router = router
+        self._storage = storage
+        self._exporter = exporter
+        # Spools have their own thread, so that they cannot delay checkpoints and snapshots.
+        self._spool_files = FileWorker(env.workers.create_worker("sql-files"), EXPORT_DIRECTORY)
+        self._catalog_lock = asyncio.Lock()
+        # Called with the name of a database that is about to be dropped, to end its statements.
+        self.interrupt_writes: Callable[[str], None] | None = None
+        self._proposed = (0, 0)  # the term and index of the last catalog change
+        router.register("database.create", self._serve_create)
+        router.register("database.drop", self._serve_drop)
+        router.register(
+            _CREATE_WITH_FOREIGN_KEYS_CALL, partial(self._serve_create, foreign_keys=True)
+        )
+        router.register(_DROP_UNWRITTEN_CALL, partial(self._serve_drop, if_unwritten=True))
+        router.register("database.quota", self._serve_quota)
+
+    def list_databases(self) -> list[DatabaseStatus]:
+        """Return the status of each user database on this member, ordered by name."""
+        hosted = self._databases.hosted
+        statuses = [one.status() for one in hosted if one.record.name != PRIMARY_DATABASE]
+        return sorted(statuses, key=lambda status: status.name)
+
+    def _find(self, name: str) -> HostedDatabase:
+        hosted = self._databases.find_by_name(name)
+        if hosted is None or name == PRIMARY_DATABASE:
+            raise DatabaseNotFound
+        return hosted
+
+    # --- creating and dropping --------------------------------------------------------------------
+    async def create(self, name: str, quota_bytes: int = 0, *, foreign_keys: bool = False) -> None:
+        """Create a database through the leader, and wait until it exists locally.
+
+        With ``foreign_keys`` the database enforces foreign keys by default, unless the leader's
+        release does not support that. Raises InvalidDatabaseName, DatabaseExists, TooManyDatabases
+        or OutcomeUnknown.
+        """
+        if name == PRIMARY_DATABASE or not DATABASE_NAME_PATTERN.fullmatch(name):
+            raise InvalidDatabaseName
+        request = [name, quota_bytes]
+        if not (
+            foreign_keys
+            and await self._call_leader_if_supported(_CREATE_WITH_FOREIGN_KEYS_CALL, request)
+        ):
+            await self._call_leader("database.create", request)
+
+    async def drop(self, name: str) -> None:
+        """Drop a database through the leader, and wait until the drop is applied locally.
+
+        Raises DatabaseNotFound or OutcomeUnknown.
+        """
+        await self._call_leader("database.drop", name)
+
+    async def drop_if_unwritten(self, name: str) -> None:
+        """Drop a database unless it was ever written to, or the leader is too old to check that.
+
+        Raises as ``drop`` does.
+        """
+        await self._call_leader_if_supported(_DROP_UNWRITTEN_CALL, name)
+
+    async def set_quota(self, name: str, quota_bytes: int) -> None:
+        """Set a database's size quota, or remove it with 0. It is in effect on return.
+
+        A database that already exceeds the quota keeps its data but cannot grow. Raises
+        DatabaseNotFound or OutcomeUnknown; a retry is safe.
+        """
+        await self._call_leader("database.quota", [name, quota_bytes])
+
+    async def _call_leader(self, method: str, request: Any) -> None:
+        timeout_s = self._env.limits.request_timeout_s
+        response = await self._router.call_leader(method, msgpack.packb(request), timeout_s)
+        await self._wait_applied(msgpack.unpackb(response))
+
+    async def _call_leader_if_supported(self, method: str, request: Any) -> bool:
+        """Like ``_call_leader``, but return False if the leader's release lacks the call."""
+        try:
+            await self._call_leader(method, request)
+        except PeerFailed as error:
+            if not error.detail.startswith("unknown call "):
+                raise
+            return False
+        return True
+
+    async def _wait_applied(self, index: int) -> None:
+        try:
+            async with asyncio.timeout(self._env.limits.request_timeout_s):
+                await self._env.applied.wait(index)
+        except TimeoutError:
+            raise RequestTimeout from None
+
+    async def _serve_create(self, payload: bytes, *, foreign_keys: bool = False) -> bytes:
+        name, quota_bytes = msgpack.unpackb(payload)
+        databases, page_size = self._databases, self._env.limits.page_size
+        async with self._catalog_lock:
+            await self._wait_for_last_change()
+            if databases.find_by_name(name) is not None:
+                raise DatabaseExists
+            if len(databases.hosted) > self._env.limits.max_databases:
+                raise TooManyDatabases
+            genesis = empty_database_image(page_size, foreign_keys=foreign_keys)
+            return await self._commit(entries.encode_create(name, page_size, genesis, quota_bytes))
+
+    async def _serve_drop(self, payload: bytes, *, if_unwritten: bool = False) -> bytes:
+        async with self._catalog_lock:
+            await self._wait_for_last_change()
+            hosted = self._find(msgpack.unpackb(payload))
+            # No entry of this database may follow its drop in the log.
+            open_gate = self._leadership.pause_batches(hosted)
+            before = self._proposed
+            try:
+                pipeline = self._leadership.pipeline_of(hosted)
+                if pipeline is not None:  # pragma: no branch - concurrent drop
+                    await self._drain(pipeline, hosted.record.name, interrupts=not if_unwritten)
+                # Not covered: concurrent drop.
+                if self._leadership.pipeline_of(hosted) is not pipeline:  # pragma: no cover
+                    raise NotLeader  # a repair is replacing the file, and with it the pipeline
+                if if_unwritten and hosted.visible_write_index > hosted.record.creation_index:
+                    unchanged: bytes = msgpack.packb(self._env.applied.index)
+                    return unchanged
+                return await self._commit(entries.encode_drop(hosted.record.creation_index))
+            finally:
+                if self._proposed == before:  # pragma: no cover - concurrent drop
+                    open_gate()
+                else:  # the entry was proposed, and may still be applied after a cancellation
+                    self._env.tasks.spawn(self._open_gate_after(*self._proposed, open_gate))
+
+    async def _drain(self, pipeline: WritePipeline, name: str, *, interrupts: bool) -> None:
+        """Wait for the batches in flight. With ``interrupts``, end them after a grace period."""
+        drained = pipeline.wait_drained()
+        if interrupts and self.interrupt_writes is not None and not drained.done():
+            await asyncio.wait([drained], timeout=_DROP_GRACE_S)
+            if not drained.done():
+                self.interrupt_writes(name)
+        await drained
+
+    async def _open_gate_after(self, term: int, index: int, open_gate: Callable[[], None]) -> None:
+        """Resume batches once the entry at ``index`` is applied, or ``term`` has ended.
+
+        A later term executes nothing until all earlier entries are applied, so the pause is not
+        needed then.
+        """
+        while True:
+            if self._env.applied.index >= index or self._raft.term != term:
+                return open_gate()
+            await asyncio.sleep(self._env.limits.tick_interval_s)
+
+    async def _serve_quota(self, payload: bytes) -> bytes:
+        name, quota_bytes = msgpack.unpackb(payload)
+        async with self._catalog_lock:
+            await self._wait_for_last_change()
+            index = self._find(name).record.creation_index
+            return await self._commit(entries.encode_quota(index, quota_bytes))
+
+    async def _wait_for_last_change(self) -> None:
+        """Wait until the last proposed catalog change is applied. Raises NotLeader."""
+        term, index = self._proposed
+        if term and term == self._leadership.term:
+            await self._wait_applied(index)  # its caller may have been cancelled
+        if not self._leadership.term:
+            raise NotLeader
+
+    async def _commit(self, data: bytes) -> bytes:
+        """Propose an entry, wait until it is applied locally, and return its serialized index."""
+        term, storage = self._leadership.term, self._storage
+        index = self._driver.propose(term, data) if term else None
+        self._driver.schedule_outputs()
+        if index is None:  # pragma: no cover - leadership change race
+            raise NotLeader
+        self._proposed = term, index
+        entry_term: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+        def applied() -> None:
+            if not entry_term.done():
+                # If a snapshot has replaced the entry, its term is unknown.
+                is_known = index >= storage.first_index() - 1
+                entry_term.set_result(storage.term(index) if is_known else 0)
+
+        self._env.applied.call_when_applied(index, applied)
+        try:
+            async with asyncio.timeout(self._env.limits.request_timeout_s):
+                if await entry_term != term:
+                    raise LeaderChanged
+        except TimeoutError:
+            raise RequestTimeout from None
+        packed: bytes = msgpack.packb(index)
+        return packed
+
+    # --- writing and reading ----------------------------------------------------------------
+    def submit(self, name: str, command: Any, size_bytes: int) -> Awaitable[Any]:
+        """On the leader, queue a write. The awaitable yields its result once that is committed.
+
+        Raises NotLeader, DatabaseNotFound or TooManyRequests. The awaitable can also raise
+        OutcomeUnknown.
+        """
+        return self._pipeline(name).submit(command, size_bytes)
+
+    async def begin_transaction(self, name: str, limit_s: float) -> InteractiveTransaction:
+        """On the leader, begin an interactive transaction, which holds the write lock.
+
+        Once its client has been idle for ``limit_s`` in total, a waiting writer ends it. Raises
+        NotLeader, LeaderChanged, DatabaseNotFound or RequestTimeout.
+        """
+        return await self._pipeline(name).writer_scheduler.begin_transaction(limit_s)
+
+    def _pipeline(self, name: str) -> WritePipeline:
+        leadership = self._leadership
+        pipeline = leadership.pipeline_of(self._find(name)) if leadership.term else None
+        if pipeline is None or not pipeline.term:
+            raise NotLeader
+        return pipeline
+
+    async def read(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int]:
+        """Run ``query`` in a local read transaction, and wait until all that it saw is committed.
+
+        Returns the result and the index of the newest entry that the query certainly saw; it may
+        have seen later ones. ``query`` may run more than once. Raises DatabaseNotFound.
+        """
+        await self._databases.primary_open.wait()  # the replay has not finished before that
+        while True:
+            hosted = self._find(name)
+            try:
+                with self._env.tasks.stop_on_fatal():
+                    return await hosted.read_committed_with_index(query)
+            except ReadInterrupted:  # the database was dropped, or a snapshot is replacing it
+                await asyncio.sleep(_RETRY_S)
+
+    async def stream(
+        self, name: str, query: Callable[[SqlConnection, StreamingQuery], None]
+    ) -> int:
+        """Like ``read``, for a query that sends rows as soon as its ``StreamingQuery`` allows.
+
+        Returns only the index. Also raises ReadOvertaken if the query is interrupted after it has
+        sent rows.
+        """
+        await self._databases.primary_open.wait()
+        while True:
+            hosted = self._find(name)
+            streaming = StreamingQuery(
+                hosted,
+                query,
+                self._env.workers.call_on_loop,
+                partial(self._has_wal_capacity, hosted),
+            )
+            try:
+                with self._env.tasks.stop_on_fatal():
+                    return (await hosted.read_committed_with_index(streaming))[1]
+            except ReadInterrupted:
+                if streaming.has_sent_rows:  # pragma: no cover - concurrent rollback
+                    raise ReadOvertaken from None
+                await asyncio.sleep(_RETRY_S)
+
+    def _has_wal_capacity(self, hosted: HostedDatabase) -> bool:
+        """(any thread) Return whether the WALs are below the limit that interrupts all readers."""
+        held_bytes = hosted.db.wal_bytes
+        return (
+            self._databases.wal_capacity.is_set()
+            and held_bytes < self._env.limits.wal_hard_limit_bytes
+        )
+
+    def read_inline(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int] | None:
+        """Run a short query on the event loop; see ``HostedDatabase.read_inline``.
+
+        Also returns None if the database does not exist.
+        """
+        hosted = None if name == PRIMARY_DATABASE else self._databases.find_by_name(name)
+        if hosted is None:
+            return None
+        try:
+            return hosted.read_inline(query)
+        except Fatal as error:  # ``stop_on_fatal`` would cost as much as the read itself
+            self._env.tasks.fail(error)
+            raise
+
+    def last_write_index(self, name: str) -> int:
+        """Return the index of a database's newest visible write; -1 if it does not exist."""
+        hosted = self._databases.find_by_name(name)
+        return -1 if hosted is None else hosted.visible_write_index
+
+    def state_machine(self, name: str) -> StateMachine:
+        """Return the state machine of a database. Raises DatabaseNotFound."""
+        return self._find(name).machine
+
+    def size_bytes(self, name: str) -> int:
+        """Return the size of a database, or 0 if it does not exist."""
+        hosted = self._databases.find_by_name(name)
+        return 0 if hosted is None else hosted.db.size_bytes
+
+    def read_on_caller_thread(
+        self, name: str, query: Callable[[SqlConnection], T | None]
+    ) -> T | None:
+        """(any thread) Run a query on the calling thread; None if the caller must use ``read``.
+
+        See ``HostedDatabase.read_on_caller_thread``. Also returns None if the database does not
+        exist.
+        """
+        hosted = None if name == PRIMARY_DATABASE else self._databases.find_by_name(name)
+        if hosted is None:
+            return None
+        try:
+            return hosted.read_on_caller_thread(query)
+        except Fatal as error:
+            self._env.workers.call_on_loop(partial(self._env.tasks.fail, error))
+            return None
+
+    def new_spool(self) -> ResultSpool:
+        """Return a temporary file for a query result that may be large. The caller closes it."""
+        return self._exporter.new_spool(self._spool_files)
+
+    def new_scratch_directory(self) -> ScratchDirectory:
+        """Return temporary files and a worker thread for one long job; the caller closes them."""
+        disk, path = self._exporter.temporary_directory()
+        return ScratchDirectory(
+            disk, path, self._env.workers.create_worker("scratch"), self._env.tasks.spawn
+        )
+
+    async def copy(self, name: str) -> DatabaseCopy:
+        """Return a copy of a database at one applied index; see ``DatabaseExporter.copy``."""
+        with self._env.tasks.stop_on_fatal():
+            return await self._exporter.retry_after_repair(
+                lambda: self._exporter.copy(lambda: self._find(name))
+            )

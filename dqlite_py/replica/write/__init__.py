@@ -1,0 +1,1 @@
+"""The write path: routing to the leader, queueing, admission, execution and proposal."""

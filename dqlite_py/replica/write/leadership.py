@@ -1,0 +1,346 @@
+"""Starting and stopping the write pipelines as this member gains and loses leadership.
+
+Execution starts when the no-op of the member's own term is committed and applied, because only then
+is everything from earlier terms in place (invariant "exact prefix"). It stops as soon as the role
+or the term changes, and speculation is rolled back before any other entry is injected. Each
+database has its own pipeline, so a failed speculation affects only that database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+from dqlite_py.peers.contract import FeatureVersion
+from dqlite_py.raft import RawNode, Role
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.contract import LeadershipListener
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.format_gate import LogFormatGate
+from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.network.reachability import PeerView
+from dqlite_py.replica.storage.database_set import DatabaseSet
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.write.pipeline import WritePipeline
+from dqlite_py.replica.write.space_ledger import SpaceLedger
+from dqlite_py.sqlite.database import Database
+
+
+class _PipelineSlot:
+    """A database and its write pipeline."""
+
+    __slots__ = ("hosted", "pipeline", "start_index")
+
+    def __init__(self, hosted: HostedDatabase, pipeline: WritePipeline) -> None:
+        self.hosted = hosted
+        self.pipeline = pipeline
+        self.start_index = 0  # the pipeline may start once this index is applied
+
+
+class Leadership:
+    """Follows the Raft role, and runs each database's pipeline while leading. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        driver: RaftDriver,
+        databases: DatabaseSet,
+        barrier: ReadBarrier,
+        peer_view: PeerView,
+        ledger: SpaceLedger,
+    ) -> None:
+        self._env = env
+        self._raft = raft
+        self._driver = driver
+        self._databases = databases
+        self._barrier = barrier
+        self._peer_view = peer_view
+        self._ledger = ledger
+        self._transaction_bytes = env.limits.max_entry_frames_bytes
+        self.deltas_format_gate = LogFormatGate(env.limits.downgrade_window_s)
+        self.stamper = driver.stamper
+        self._joining_index = 0  # the last addition of a member proposed in this term
+        self.primary_pipeline: WritePipeline | None = None
+        self._slots: dict[int, _PipelineSlot] = {}  # by creation index
+        self.stopped_pipelines: dict[
+            int, _PipelineSlot
+        ] = {}  # the slots whose pipeline is not running
+        self._listeners: list[LeadershipListener] = []
+        self._gates: ExitStack | None = None  # see ``pause_new_databases``
+        self.term = 0  # the term in which this member leads and has applied its no-op; else 0
+        self.is_serving = False  # whether the primary database accepts writes here
+        self._creation_term = 0  # the term in which this member proposed the primary database
+        self._seen = (0, 0)
+        self._next_change: asyncio.Future[None] | None = None
+        self.leader_changes_seen = 0
+
+    def max_transaction_bytes(self) -> int:
+        """Return how many bytes of pages a transaction in a user database may change."""
+        return self._transaction_bytes
+
+    def can_log_deltas(self) -> bool:
+        """Return whether all members accept pages that are logged as deltas."""
+        return self.deltas_format_gate.is_open
+
+    def update_format_gates(self) -> None:
+        """Recompute which log formats all members support. Call it each tick and on member changes.
+
+        No leader logs deltas or stamps during the downgrade window that follows an upgrade.
+        """
+        limits, peer_view = self._env.limits, self._peer_view
+        version = peer_view.common_protocol_version()
+        max_bytes = (
+            limits.max_transaction_frames_bytes
+            if version >= FeatureVersion.TRANSACTION_PARTS
+            else 0
+        )
+        self._transaction_bytes = max(limits.max_entry_frames_bytes, max_bytes)
+        now_s = self._env.clock.now_s()
+        self.deltas_format_gate.update(
+            now_s,
+            all_support=limits.use_page_deltas and version >= FeatureVersion.PAGE_DELTAS,
+            has_older=peer_view.has_member_older_than(FeatureVersion.PAGE_DELTAS),
+        )
+        # Stamps matter most while a member is down, so earlier stamps count as proof of support.
+        all_support = version >= FeatureVersion.WALL_CLOCKS or self.stamper.all_members_support
+        self.stamper.format_gate.update(
+            now_s,
+            all_support=all_support and self._env.applied.index >= self._joining_index,
+            has_older=peer_view.has_member_older_than(FeatureVersion.WALL_CLOCKS),
+        )
+
+    def on_member_proposed(self, index: int) -> None:
+        """Stop stamping: the entry at ``index`` adds a member whose version is unknown."""
+        self._joining_index = index
+        self.update_format_gates()
+
+    def on_tick(self) -> None:
+        """Update the format gates, and fail queued commands whose deadline has passed."""
+        self.update_format_gates()
+        for slot in list(self._slots.values()):
+            slot.pipeline.expire_requests()
+
+    def run_held_batches(self) -> None:
+        """Let every pipeline run the batches that it held back, for example for WAL capacity."""
+        for slot in list(self._slots.values()):
+            slot.pipeline.run_next_batch()
+
+    def pipeline_of(self, hosted: HostedDatabase) -> WritePipeline | None:
+        """Return the write pipeline of ``hosted``, or None if the database is not open."""
+        slot = self._slots.get(hosted.record.creation_index)
+        return None if slot is None or slot.hosted is not hosted else slot.pipeline
+
+    def pause_batches(self, hosted: HostedDatabase) -> Callable[[], None]:
+        """Stop admitting batches for ``hosted``, and return the function that admits them again."""
+        pipeline = self.pipeline_of(hosted)
+        if pipeline is None:  # pragma: no cover - concurrent drop
+            return _no_op
+        pipeline.pause_batches()
+        return pipeline.resume_batches
+
+    @contextmanager
+    def pause_new_databases(self) -> Iterator[ExitStack]:
+        """Pause batches in each database that is attached within the block, until the block ends.
+
+        The caller may add other resume callbacks to the yielded stack. Blocks must not be nested.
+        """
+        assert self._gates is None
+        with ExitStack() as self._gates:
+            try:
+                yield self._gates
+            finally:
+                self._gates = None
+
+    def attach_database(self, hosted: HostedDatabase, start_index: int = 0) -> None:
+        """Create the pipeline of a database that has just been opened for SQL.
+
+        The pipeline executes nothing until ``start_index`` is applied.
+        """
+        pipeline = WritePipeline(
+            self._env,
+            hosted,
+            self._driver,
+            self._barrier,
+            self._databases.primary_wal_capacity
+            if hosted.machine.has_derived_state
+            else self._databases.wal_capacity,
+            self.roll_back_speculation,
+            self.max_transaction_bytes,
+            self.can_log_deltas,
+            self._ledger,
+        )
+        number = hosted.record.creation_index
+        self._slots[number] = self.stopped_pipelines[number] = slot = _PipelineSlot(
+            hosted, pipeline
+        )
+        slot.start_index = start_index
+        if self._gates is not None:
+            self._gates.callback(self.pause_batches(hosted))
+        if hosted.record.name == PRIMARY_DATABASE:
+            self.primary_pipeline = pipeline
+            self._databases.primary = hosted
+            self._databases.primary_open.set()
+        self.check_role()
+
+    def detach_all_databases(self) -> None:
+        """Stop and discard all pipelines, because a snapshot is about to replace the databases."""
+        self.stop()
+        self._slots.clear()
+        self.stopped_pipelines.clear()
+        self.primary_pipeline = None
+        self._databases.primary = None
+        self._databases.primary_open.clear()
+
+    def detach_for_repair(self, hosted: HostedDatabase) -> None:
+        """Stop and discard the pipeline of a database whose file is about to be replaced."""
+        self.detach_database(hosted)
+        if hosted is self._databases.primary:
+            self.primary_pipeline = None
+            self._databases.primary = None
+            self._databases.primary_open.clear()
+
+    def detach_database(self, hosted: HostedDatabase) -> None:
+        """Stop and discard the pipeline of a dropped database."""
+        slot = self._slots.pop(hosted.record.creation_index, None)
+        self.stopped_pipelines.pop(hosted.record.creation_index, None)
+        if slot is not None:  # a database that is dropped during replay has no pipeline
+            self._stop_pipeline(slot)
+
+    def add_listener(self, listener: LeadershipListener) -> None:
+        """Add a leadership listener. It is notified immediately if this member already serves."""
+        self._listeners.append(listener)
+        if self.is_serving:
+            listener.leadership_started(self.term)
+
+    def next_leadership_change(self) -> asyncio.Future[None]:
+        """Return a shared future that completes at the next change of leader, term or serving
+        state.
+        """
+        if self._next_change is None:
+            self._next_change = asyncio.get_running_loop().create_future()
+        return self._next_change
+
+    def _notify_leadership_change(self) -> None:
+        self._barrier.restart_round()
+        moved, self._next_change = self._next_change, None
+        if moved is not None and not moved.done():
+            moved.set_result(None)
+
+    # --- following the Raft role ------------------------------------------------------------------
+    def check_role(self) -> None:
+        """Start or stop the pipelines to match the current role, term and applied index."""
+        raft = self._raft
+        seen = (raft.term, raft.leader_id)
+        if seen != self._seen:
+            if seen[1] and seen[1] != self._seen[1]:
+                self.leader_changes_seen += 1
+            self._seen = seen
+            self._notify_leadership_change()
+            leader = f"{raft.leader_id:x}" if raft.leader_id else "none"
+            self._env.log_info("raft", {"term": raft.term, "leader": leader})
+        leads = raft.role is Role.LEADER
+        if self.term and (not leads or raft.term != self.term):
+            self.stop()
+        if leads and not self.term and self._env.applied.index >= raft.term_start_index:
+            self._start_term()
+            for slot in self._slots.values():
+                slot.start_index = raft.term_start_index
+        if self.term:
+            if self.stopped_pipelines:
+                self._start()
+            exists = (
+                self._databases.find_by_name(PRIMARY_DATABASE) is not None
+            )  # even if it awaits repair
+            if self.primary_pipeline is None and not exists and self._creation_term != self.term:
+                self._creation_term = (
+                    self.term
+                )  # set first, because proposing may re-enter this method
+                if not self._create_primary():  # pragma: no cover - leadership change race
+                    self._creation_term = 0
+
+    def _start_term(self) -> None:
+        self.term, self._joining_index = self._raft.term, 0
+        self.stamper.term_started()
+        self.update_format_gates()
+
+    def _create_primary(self) -> bool:
+        """Propose the creation of the primary database; return whether Raft accepted the entry."""
+        page_size = self._env.limits.page_size
+        data = entries.encode_create(
+            PRIMARY_DATABASE, page_size, Database.create_empty_image(page_size)
+        )
+        self.deltas_format_gate.is_format_in_use = self.stamper.format_gate.is_format_in_use = True
+        self.update_format_gates()
+        index = self._driver.propose(self.term, data)
+        self._driver.schedule_outputs()
+        return index is not None
+
+    def _start(self) -> None:
+        if self._raft.lead_transferee:
+            return
+        for number, slot in list(self.stopped_pipelines.items()):
+            hosted = slot.hosted
+            if hosted.is_rolling_back or not hosted.is_sql_open or hosted.damage.page_numbers:
+                continue
+            if self._env.applied.index < slot.start_index:
+                continue
+            del self.stopped_pipelines[number]
+            primary = slot.pipeline is self.primary_pipeline
+            slot.pipeline.start(self.term, self._on_primary_opened if primary else _no_op)
+
+    def _on_primary_opened(self) -> None:
+        self.is_serving = True
+        self._notify_leadership_change()
+        for listener in self._listeners:
+            listener.leadership_started(self.term)
+
+    def stop(self) -> None:
+        """Stop all pipelines. A later ``check_role`` restarts them if this member still leads."""
+        self.term = 0
+        for slot in self._slots.values():
+            self._stop_pipeline(slot)
+
+    def stop_speculation(self, hosted: HostedDatabase) -> None:
+        """Roll back any speculation, because another leader's pages are about to be injected."""
+        pipeline = self.pipeline_of(hosted)
+        if pipeline is not None and (pipeline.term or hosted.speculation):
+            self.roll_back_speculation(hosted)
+
+    def roll_back_speculation(self, hosted: HostedDatabase) -> None:
+        """Roll back a database's speculation, after a refused proposal or before an injection.
+
+        If this member still leads, the pipeline restarts once all of its proposals are applied.
+        """
+        slot = self._slots[hosted.record.creation_index]
+        slot.start_index = self._raft.last_index
+        self._stop_pipeline(slot, discard=True)
+
+    def _stop_pipeline(self, slot: _PipelineSlot, *, discard: bool = False) -> None:
+        hosted, pipeline = slot.hosted, slot.pipeline
+        number = hosted.record.creation_index
+        if number in self._slots:
+            self.stopped_pipelines[number] = slot
+        primary = pipeline is self.primary_pipeline
+        was_serving = primary and self.is_serving
+        if primary:
+            self.is_serving = False
+        speculative = pipeline.stop() or discard or bool(hosted.speculation)
+        if speculative and not hosted.is_rolling_back:
+            hosted.begin_rollback()
+            self._env.tasks.spawn(self._roll_back(hosted))
+        if was_serving:
+            for listener in self._listeners:
+                listener.leadership_stopped()
+            self._notify_leadership_change()
+
+    async def _roll_back(self, hosted: HostedDatabase) -> None:
+        await hosted.finish_rollback()
+        self.check_role()
+
+
+def _no_op() -> None:
+    """Do nothing: the callback where there is no pipeline to resume or listener to notify."""

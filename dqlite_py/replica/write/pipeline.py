@@ -1,0 +1,592 @@
+"""The leader's write pipeline for one database: queue, batch, execute, propose, respond.
+
+Up to ``max_batches_in_flight`` batches can be executed but uncommitted, so the next batch runs in
+SQLite while the previous one replicates. A result is released only when the entry that it depends
+on is committed (invariant "respond after commit"). A batch is executed and proposed once. If
+leadership is lost after the proposal, its outcome is unknown and the server does not retry it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from dqlite_py.errors import BatchTooLarge, LeaderChanged, NotLeader, RequestTooLarge
+from dqlite_py.loop.promise import Promise
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.core import entries
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
+from dqlite_py.replica.write.space_ledger import SpaceLedger
+from dqlite_py.replica.write.write_budget import write_budget_for
+from dqlite_py.replica.write.write_queue import (
+    BatchDelay,
+    WriteQueue,
+    WriterScheduler,
+    fail_promise,
+    resolve_promise,
+)
+from dqlite_py.sqlite.database import BatchOutcome
+from dqlite_py.vfs import frames
+
+ExecutedBatch = tuple[BatchOutcome, bytes, bytes]  # outcome, entry metadata and entry data
+_RETRY_S = 0.05
+
+
+class WritePipeline:
+    """Group commit for one database. Event loop only; batches execute on the writer thread."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        hosted: HostedDatabase,
+        driver: RaftDriver,
+        barrier: ReadBarrier,
+        wal_capacity: asyncio.Event,
+        refused: Callable[[HostedDatabase], None],
+        transaction_bytes: Callable[[], int],
+        deltas: Callable[[], bool],
+        ledger: SpaceLedger,
+    ) -> None:
+        """Create a stopped pipeline.
+
+        ``wal_capacity`` is set while the virtual WALs may grow. ``refused`` stops the pipeline and
+        rolls back a batch that could not be proposed. ``transaction_bytes`` returns the current
+        size limit of a transaction, which exceeds that of an entry if all members support
+        multi-part transactions. ``deltas`` returns whether all members support deltas.
+        """
+        self._hosted = hosted
+        self._machine = hosted.machine
+        self._limits = env.limits
+        self._driver = driver
+        self._barrier = barrier
+        self._applied = env.applied
+        self._wal_capacity = wal_capacity
+        self._tasks = env.tasks
+        self._roll_back = refused
+        if (
+            self._machine.has_derived_state
+        ):  # etcd's writes must stay short, so they never have parts
+            transaction_bytes = partial(int, env.limits.max_entry_frames_bytes)
+        self._max_transaction_bytes = transaction_bytes
+        self._can_log_deltas = deltas
+        self._ledger = ledger
+        self._budget = hosted.db.budget = write_budget_for(hosted, ledger, env.limits)
+        self._command_bytes = 0  # of the executing batch
+        self._queue = WriteQueue(env.limits, env.clock)
+        self._steps = WriteQueue(env.limits, env.clock)
+        self._step_next = True  # other commands have run since the last maintenance step
+        self._executing: list[WriteRequest] | None = None
+        self._run_scheduled = self._nested = self._paused = False
+        self.term = 0  # the term in which batches execute; 0 while the pipeline is stopped
+        self._epoch = 0
+        self._opened = False
+        self._batch_delay = BatchDelay(env.limits, self.run_next_batch)
+        self._gates = 0
+        self._max_batch_commands = env.limits.max_batch_commands
+        self.writer_scheduler = WriterScheduler(
+            hosted, env.limits, barrier, env.tasks, self.run_next_batch, transaction_bytes
+        )
+        self._drained: list[asyncio.Future[None]] = []
+        self._on_open: Callable[[], None] | None = None
+
+    # --- leadership -------------------------------------------------------------------------
+    @property
+    def pending_commands(self) -> int:
+        """The number of commands that are queued, executing or not yet committed."""
+        proposed = sum(len(batch.requests) for batch in self._hosted.speculation)
+        waiting = len(self._queue.waiting) + len(self._steps.waiting)
+        return waiting + len(self._executing or ()) + proposed
+
+    def start(self, term: int, on_open: Callable[[], None]) -> None:
+        """Start executing in ``term``, whose no-op must be committed and applied locally.
+
+        ``on_open`` is called when the state machine's opening transaction has committed.
+        """
+        assert not self._hosted.speculation
+        assert self._executing is None
+        self.term = term
+        self._epoch += 1
+        self._opened = False
+        self._on_open = on_open
+        self._max_batch_commands = self._limits.max_batch_commands
+        # A multi-part transaction of this term was rolled back.
+        if self._hosted.partial_indexes is not None:
+            self._driver.propose(
+                term, entries.encode_transaction_abort(self._hosted.record.creation_index, term)
+            )
+            self._driver.schedule_outputs()
+        self.run_next_batch()
+
+    def stop(self) -> bool:
+        """Stop executing, fail all requests, and return whether a rollback is needed.
+
+        Proposed batches fail with LeaderChanged, as their outcome is unknown. All other requests
+        had no effect and fail with NotLeader, so they may be sent to another member. That includes
+        a transaction whose last part was not proposed.
+        """
+        proposed = list(self._hosted.speculation)
+        self._hosted.speculation.clear()
+        speculative = (
+            bool(proposed or self.writer_scheduler.current_transaction)
+            or self._executing is not None
+        )
+        self.term = 0
+        self._epoch += 1
+        self._on_open = None
+        for batch in proposed:
+            for request in batch.requests:
+                fail_promise(request.promise, LeaderChanged())
+        for request in self._executing or ():
+            fail_promise(request.promise, NotLeader())
+        self._queue.fail_all(NotLeader)
+        self._steps.fail_all(NotLeader)
+        self.writer_scheduler.fail_all(NotLeader)
+        self._executing = None
+        if self._budget is not None:
+            self._budget.release()
+        self._check_drained()
+        return speculative
+
+    # --- requests ---------------------------------------------------------------------------
+    def submit(
+        self,
+        command: Any,
+        size_bytes: int,
+        deadline_s: float | None = None,
+        *,
+        is_step: bool = False,
+    ) -> Promise[Any]:
+        """Queue a command, and return a promise that resolves once its result is committed.
+
+        A maintenance step (``is_step``) gets its own entry and alternates with batches of other
+        commands, so that a client waits for at most one step. A step is never delayed for batching.
+
+        The promise fails with RequestTimeout if the command has not run by ``deadline_s``. Raises
+        TooManyRequests if the queue is full, or NotLeader.
+        """
+        if not self.term:
+            raise NotLeader
+        queue = self._steps if is_step else self._queue
+        promise = queue.add(command, size_bytes, deadline_s)
+        if self._executing is None and not self._run_scheduled:
+            if self._hosted.speculation or self._batch_delay.expected_commands > 1:
+                self._run_scheduled = True  # batch all commands of this event loop iteration
+                asyncio.get_running_loop().call_soon(self._run_at_end_of_iteration)
+            else:
+                self.run_next_batch()
+        return promise
+
+    def _run_at_end_of_iteration(self) -> None:
+        self._run_scheduled = False
+        self.run_next_batch()
+
+    def expire_requests(self) -> None:
+        """Fail queued commands whose deadline has passed with RequestTimeout. They never ran.
+
+        Call this every tick. It also resumes the pipeline after the space ledger has paused it.
+        """
+        self._queue.expire()
+        self._steps.expire()
+        if self._paused:
+            self._paused = False
+            self.run_next_batch()
+
+    # --- pausing (checkpoints and snapshots) --------------------------------------------------
+    def pause_batches(self) -> None:
+        """Stop starting batches until the matching ``resume_batches``. Calls may be nested."""
+        self._gates += 1
+
+    def resume_batches(self) -> None:
+        """Undo one ``pause_batches``, and start the next batch if no other pause remains."""
+        assert self._gates > 0
+        self._gates -= 1
+        self.run_next_batch()
+
+    def wait_drained(self) -> asyncio.Future[None]:
+        """Return a future that completes when no batch is executing or uncommitted."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._drained.append(waiter)
+        self._check_drained()
+        return waiter
+
+    def _check_drained(self) -> None:
+        if self._drained and self._executing is None and not self._hosted.speculation:
+            waiters, self._drained = self._drained, []
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_result(None)
+
+    # --- executing --------------------------------------------------------------------------
+    def run_next_batch(self) -> None:
+        """Execute the next batch if one may start now. An unexpected error stops the replica."""
+        if not self.term or self._executing is not None:
+            return
+        queued, scheduler = (
+            len(self._queue.waiting) + len(self._steps.waiting),
+            self.writer_scheduler,
+        )
+        if self._budget is not None and scheduler.current_transaction is None:
+            self._budget.release()
+        if (
+            self._opened
+            and not queued
+            and scheduler.current_transaction is None
+            and not scheduler.waiting_transactions
+        ):
+            return  # the common case with few clients
+        try:
+            self._run_next_batch(queued, scheduler)
+        except Exception as error:
+            self._tasks.fail(error)
+
+    def _run_next_batch(self, queued: int, scheduler: WriterScheduler) -> None:
+        hosted = self._hosted
+        # The opening transaction ignores the WAL limit. Until it commits, a new leader serves
+        # nothing, not even a drop that would free memory.
+        opens = not self._opened and self._machine.has_derived_state
+        if hosted.is_rolling_back or self._gates or not (self._wal_capacity.is_set() or opens):
+            return
+        # Allow one more batch, so that commands between two steps do not delay the next step.
+        max_in_flight = self._limits.max_batches_in_flight + bool(self._steps.waiting)
+        if len(hosted.speculation) >= max_in_flight:
+            return
+        if scheduler.current_transaction is not None:
+            last = scheduler.take_pending_commit(queued)
+            if last is not None:
+                self._execute([last[0]], last[1])
+            return
+        if not self._opened and (
+            queued or self._machine.has_derived_state or scheduler.has_waiting_transaction
+        ):
+            if not hosted.speculation:  # otherwise the opening transaction is in flight
+                self._execute_commands([])
+            return
+        if self._budget is not None and self._ledger.are_sql_writes_paused:
+            self._paused = True
+            return
+        if scheduler.waiting_transactions and scheduler.is_transaction_next(queued):
+            if not hosted.speculation:
+                if self._budget is not None:
+                    self._budget.reserve()
+                scheduler.grant_write_lock()
+            return
+        batch_requests = self._next_batch()
+        if batch_requests:
+            scheduler.batch_ran_last = True
+            self._execute_commands(batch_requests)
+
+    def _next_batch(self) -> list[WriteRequest]:
+        """Take either one maintenance step or the queued commands, alternating between the two.
+
+        Returns no requests while commands are delayed for batching. No step starts while the WAL
+        has many unsaved pages, because it could fill the WAL and block all writes.
+        """
+        queued, steps, db = len(self._queue.waiting), self._steps, self._hosted.db
+        unsaved_bytes = db.wal_bytes - db.checkpointed_wal_bytes if steps.waiting else 0
+        may_step = steps.waiting and unsaved_bytes < self._limits.max_maintenance_wal_bytes
+        if may_step and (self._step_next or not queued):
+            self._step_next = False
+            batch_requests = steps.take_batch(1)
+            if batch_requests:
+                return batch_requests
+        if queued and not may_step:
+            on_top = bool(self._hosted.speculation)
+            if self._batch_delay.should_wait(queued, self._queue.size_bytes, on_top=on_top):
+                return []
+        batch_requests = self._queue.take_batch(self._max_batch_commands)
+        self._step_next = bool(batch_requests)
+        if batch_requests or not may_step:
+            return batch_requests
+        return steps.take_batch(1)  # all queued commands were cancelled
+
+    def _execute_commands(self, batch_requests: list[WriteRequest]) -> None:
+        """Execute requests in one transaction. An empty list runs the state machine's ``open``."""
+        machine, limits = self._machine, self._limits
+        left_bytes, inline = limits.max_inline_job_bytes, bool(batch_requests)
+        jobs: list[Callable[[SqlConnection], Any]] = []
+        for request in batch_requests:
+            jobs.append(partial(machine.execute, command=request.command))
+            left_bytes -= request.size_bytes
+            inline = inline and left_bytes >= 0 and machine.can_run_inline(request.command)
+        self._command_bytes = limits.max_inline_job_bytes - left_bytes
+        if self._budget is not None:
+            self._budget.reserve()
+        elif machine.has_derived_state:  # the data is written twice, to the log and to the file
+            self._ledger.raise_alarms_for_batch(2 * self._command_bytes)
+        batch = partial(
+            self._hosted.db.execute_batch,
+            jobs or [partial(machine.open, newest=self._hosted.last_metadata)],
+            mark=machine.save_counters,
+            restore=machine.restore_counters,
+            max_frames_bytes=self._max_transaction_bytes(),
+            validates_before_writing=machine.validates_before_writing and bool(batch_requests),
+        )
+        self._execute(batch_requests, batch, inline=inline)
+
+    def _execute(
+        self,
+        batch_requests: list[WriteRequest],
+        batch: Callable[[], BatchOutcome],
+        *,
+        inline: bool = False,
+    ) -> None:
+        hosted, machine, term = self._hosted, self._machine, self.term
+        previous, max_entry_bytes = hosted.visible_write_index, self._limits.max_entry_frames_bytes
+        in_parts, deltas = self._max_transaction_bytes() > max_entry_bytes, self._can_log_deltas()
+        self._executing = batch_requests
+        hosted.batch_number += 1
+
+        def job() -> ExecutedBatch:
+            outcome = batch()
+            changed = outcome.batch
+            if changed is None:
+                return outcome, b"", b""
+            metadata, number = machine.entry_metadata(), hosted.record.creation_index
+            if isinstance(changed, frames.LargeCommit):
+                count = len(changed.frames)
+                if in_parts or count * hosted.record.page_size > max_entry_bytes:
+                    return outcome, metadata, b""
+                encoded = frames.encode(changed.read_batch(0, count))
+            elif deltas:
+                encoded = hosted.db.encode_deltas(changed)
+            else:
+                encoded = frames.encode(changed)
+            as_deltas = frames.has_deltas(encoded)
+            data = entries.encode_frames(
+                number, term, previous, metadata, encoded, deltas=as_deltas
+            )
+            return outcome, metadata, data
+
+        run = hosted.writer.run_inline_if_idle if inline else hosted.writer.run
+        future = run(job)
+        done = partial(self._on_executed, self._epoch, hosted.batch_number, batch_requests)
+        if future.done() and not self._nested:  # it ran inline, so continue in this iteration
+            self._nested = True
+            try:
+                done(future)
+            finally:
+                self._nested = False
+        else:
+            future.add_done_callback(done)
+
+    async def _propose_in_parts(
+        self,
+        number: int,
+        batch_requests: list[WriteRequest],
+        outcome: BatchOutcome,
+        metadata: bytes,
+    ) -> None:
+        """Propose a large transaction as several entries (invariant "multi-part transactions").
+
+        Only a few parts are in flight at a time, which bounds every member's memory and lets the
+        entries of other databases interleave. This database executes nothing else until the last
+        part is proposed.
+        """
+        hosted, term, epoch, changed = self._hosted, self.term, self._epoch, outcome.batch
+        assert isinstance(changed, frames.LargeCommit)
+        previous, database = hosted.visible_write_index, hosted.record.creation_index
+        pages = max(1, self._limits.max_part_frames_bytes // hosted.record.page_size)
+        total, proposed = -(-len(changed.frames) // pages), deque[int]()
+
+        def encoded(at: int) -> bytes:
+            part = frames.encode(changed.read_batch(at * pages, (at + 1) * pages))
+            own_metadata = metadata if at + 1 == total else b""
+            content = entries.FramesEntry(database, term, previous, own_metadata, part)
+            return entries.encode_part(content, at, total)
+
+        for at in range(total):
+            if len(proposed) >= self._limits.max_parts_in_flight:
+                await self._applied.wait(proposed.popleft())
+            if epoch != self._epoch:  # the transaction is being rolled back
+                return
+            data = await hosted.writer.run(partial(encoded, at))
+            while epoch == self._epoch:  # otherwise ``stop`` has failed the requests
+                index = self._driver.propose(term, data, hosted if at + 1 == total else None)
+                if index is not None:  # pragma: no branch - leadership change race
+                    break
+                # A leadership transfer is in progress and may fail.
+                await asyncio.sleep(_RETRY_S)  # pragma: no cover
+            else:
+                return
+            proposed.append(index)
+            self._driver.schedule_outputs()
+        self._executing = None
+        self._charge(proposed[-1], len(changed.frames) * hosted.record.page_size)
+        self._on_proposed(number, batch_requests, outcome, metadata, proposed[-1])
+        self.run_next_batch()
+
+    def _on_executed(
+        self,
+        epoch: int,
+        number: int,
+        batch_requests: list[WriteRequest],
+        done: asyncio.Future[ExecutedBatch],
+    ) -> None:
+        """Handle a finished batch. Errors stop the replica; the event loop would only log them."""
+        if done.cancelled():  # pragma: no cover - shutdown race
+            return
+        error = done.exception()
+        try:
+            if error is not None and not isinstance(error, BatchTooLarge):
+                self._tasks.fail(error)
+                if self._hosted.damage.page_numbers and epoch == self._epoch:
+                    self._roll_back(self._hosted)  # the next leader has an intact file
+            elif epoch == self._epoch:  # otherwise ``stop`` has failed the requests
+                if error is None and done.result()[0].batch is not None and not done.result()[2]:
+                    outcome, metadata, _ = done.result()
+                    self._tasks.spawn(
+                        self._propose_in_parts(number, batch_requests, outcome, metadata)
+                    )
+                    return
+                self._executing = None
+                if error is not None:
+                    self._count_finished(number)  # the retry may come much later, or never
+                    self._split(batch_requests)
+                else:
+                    self._propose(number, batch_requests, *done.result())
+                self.run_next_batch()
+                if self._drained:
+                    self._check_drained()
+            self._driver.process_outputs()
+        except Exception as failure:
+            self._tasks.fail(failure)
+
+    def _split(self, batch_requests: list[WriteRequest]) -> None:
+        """Requeue a batch that was too large for one entry, and halve the batch size for now."""
+        if len(batch_requests) == 1:
+            fail_promise(batch_requests[0].promise, RequestTooLarge())
+            self._max_batch_commands = self._limits.max_batch_commands
+            return
+        self._max_batch_commands = max(1, len(batch_requests) // 2)
+        self._queue.requeue(batch_requests)
+
+    def _propose(
+        self,
+        number: int,
+        batch_requests: list[WriteRequest],
+        outcome: BatchOutcome,
+        metadata: bytes,
+        data: bytes,
+    ) -> None:
+        self._max_batch_commands = min(
+            2 * self._max_batch_commands, self._limits.max_batch_commands
+        )
+        if outcome.batch is None:
+            self._resolve_unchanged(number, batch_requests, outcome.results)
+            return
+        hosted = self._hosted
+        index = self._driver.propose(self.term, data, hosted)
+        if index is None:
+            for request in batch_requests:
+                fail_promise(request.promise, NotLeader())
+            # The batch has changed the WAL, so it must be rolled back.
+            self._roll_back(hosted)
+            return
+        self._charge(index, len(data))
+        self._on_proposed(number, batch_requests, outcome, metadata, index)
+
+    def _charge(self, index: int, logged_bytes: int) -> None:
+        """Charge the disk space of a proposed batch to the space ledger."""
+        if self._budget is not None:
+            self._budget.charge_ledger(index)
+        else:
+            cost_bytes, keys = logged_bytes + self._command_bytes, self._machine.has_derived_state
+            self._ledger.charge(index, cost_bytes, logged_bytes, keys=keys)
+
+    def _on_proposed(
+        self,
+        number: int,
+        batch_requests: list[WriteRequest],
+        outcome: BatchOutcome,
+        metadata: bytes,
+        index: int,
+    ) -> None:
+        """Record a batch as speculative, now that its last entry is proposed."""
+        if self._machine.on_results is not None:
+            self._machine.on_results(outcome.results, index, True)
+        at, results = (
+            outcome.position,
+            outcome.results if batch_requests else [],
+        )  # opening has no results
+        self._hosted.add_speculative_batch(
+            SpeculativeBatch(
+                self.term, index, at, metadata, number, batch_requests, results, self._on_committed
+            )
+        )
+
+    def _resolve_unchanged(
+        self, number: int, batch_requests: list[WriteRequest], results: list[Any]
+    ) -> None:
+        """Resolve a batch that changed no pages, and therefore needs no log entry.
+
+        Its results are valid once earlier batches have committed and a read barrier has confirmed
+        the leadership (invariant "respond after commit").
+        """
+        if self._machine.on_results is not None:
+            self._machine.on_results(results, self._hosted.visible_write_index, False)
+        self._count_finished(number)
+        if not batch_requests:
+            self._machine_opened()
+            return
+        speculation = self._hosted.speculation
+        rests_on = speculation[-1] if speculation else None
+        epoch = self._epoch
+
+        def confirmed(error: Exception | None) -> None:
+            if error is None and epoch != self._epoch:
+                # The barrier was confirmed under a later leadership, so the results may be stale.
+                # These requests wrote nothing, so they can safely be sent to the new leader.
+                error = NotLeader()
+            elif error is None and rests_on is not None and not rests_on.is_resolved:
+                rests_on.requests += batch_requests  # pragma: no cover - rare race
+                rests_on.results += results  # pragma: no cover
+                return  # pragma: no cover
+            for request, value in zip(batch_requests, results, strict=True):
+                if error is None:
+                    resolve_promise(request.promise, value)
+                else:
+                    fail_promise(request.promise, error)
+
+        # Expect one more command, because new ones may arrive with no batch to queue behind.
+        self._batch_delay.record_commit(len(batch_requests), 1 + len(self._queue.waiting))
+        # The commit of the previous batch is not enough. It may be acknowledged by messages sent
+        # before these requests arrived, so it does not prove that this member still led then.
+        self._barrier.join(confirmed)
+
+    def _count_finished(self, number: int) -> None:
+        """Mark the batches up to ``number`` as finished, stopping at the first uncommitted one."""
+        speculation = self._hosted.speculation
+        self._hosted.finish_batches_up_to(
+            speculation[0].batch_number - 1 if speculation else number
+        )
+
+    # --- responding -------------------------------------------------------------------------------
+    def _on_committed(self, batch: SpeculativeBatch) -> None:
+        """Resolve the requests of a batch that has been committed and applied."""
+        batch.is_resolved = True
+        hosted, requests = self._hosted, batch.requests
+        self._count_finished(hosted.batch_number - (self._executing is not None))
+        for request, value in zip(requests, batch.results, strict=True):
+            resolve_promise(request.promise, value)
+        self._batch_delay.record_commit(len(requests), len(self._queue.waiting))
+        if not self._opened:
+            self._machine_opened()
+        self.run_next_batch()
+        if not hosted.speculation:  # otherwise flushing now would delay the next batch
+            for deliver in {request.promise.flush_callbacks for request in requests}:
+                if deliver is not None:  # pragma: no cover - tested on real servers
+                    deliver()
+        if self._drained:
+            self._check_drained()
+
+    def _machine_opened(self) -> None:
+        self._opened = True
+        callback, self._on_open = self._on_open, None
+        if callback is not None:  # pragma: no branch - leadership change race
+            callback()

@@ -1,0 +1,233 @@
+"""Routing of writes and leader-only calls to the current leader.
+
+A request is retried only if it certainly had no effect: there was no leader, the recipient was not
+the leader, or nothing was sent (invariant "unknown is not failed"). A refusal that may be based on
+stale state is rechecked after a read barrier (invariant "no stale results"). All other results and
+errors are passed to the caller unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from dqlite_py.errors import (
+    LeaderChanged,
+    NoLeader,
+    NotLeader,
+    PeerFailed,
+    PeerUnreachable,
+    RequestRefused,
+    RequestTimeout,
+    TooManyRequests,
+)
+from dqlite_py.loop.promise import Promise
+from dqlite_py.peers.transport import PeerTransport
+from dqlite_py.raft import RawNode
+from dqlite_py.replica.consensus.driver import RaftDriver
+from dqlite_py.replica.contract import PrimaryStateMachine
+from dqlite_py.replica.core.env import ReplicaEnv
+from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.write.leadership import Leadership
+
+FORWARD_WRITE_CALL = "write"
+_INDEX_BYTES = 8
+_NO_EFFECT = (NotLeader, NoLeader, PeerUnreachable)  # safe to retry
+
+CallHandler = Callable[[bytes], Awaitable[bytes]]
+
+
+class LeaderRouter:
+    """Sends requests to the leader, and serves requests from other members. Event loop only."""
+
+    def __init__(
+        self,
+        env: ReplicaEnv,
+        raft: RawNode,
+        leadership: Leadership,
+        driver: RaftDriver,
+        transport: PeerTransport,
+        machine: PrimaryStateMachine,
+        barrier: ReadBarrier,
+    ) -> None:
+        self._member_id = env.member_id
+        self._raft = raft
+        self._leadership = leadership
+        self._driver = driver
+        self._transport = transport
+        self._machine = machine
+        self._applied = env.applied
+        self._barrier = barrier
+        self._clock = env.clock
+        self._limits = env.limits
+        self._timeout_s = env.limits.request_timeout_s
+        self._handlers: dict[str, CallHandler] = {}
+        self._waiting = 0
+        self._waiting_bytes = 0
+
+    def register(self, method: str, handler: CallHandler) -> None:
+        """Register ``handler`` for the peer call ``method``, for remote and local callers."""
+        assert method not in self._handlers
+        self._handlers[method] = handler
+
+    async def _wait_before_retry(self, deadline_s: float, size_bytes: int) -> None:
+        """Wait for a leadership change, but at most a tick, as a reconnect is not signaled.
+
+        Raises RequestTimeout after the deadline, or TooManyRequests if the waiting requests are too
+        many or too large.
+        """
+        limits, now_s = self._limits, self._clock.now_s()
+        if now_s >= deadline_s:
+            raise RequestTimeout
+        if (
+            self._waiting >= limits.max_queue_commands
+            or self._waiting_bytes + size_bytes > limits.max_queue_bytes
+        ):
+            raise TooManyRequests
+        wait_s = min(limits.tick_interval_s, deadline_s - now_s)
+        self._waiting += 1
+        self._waiting_bytes += size_bytes
+        try:
+            await asyncio.wait([self._leadership.next_leadership_change()], timeout=wait_s)
+        finally:
+            self._waiting -= 1
+            self._waiting_bytes -= size_bytes
+
+    # --- writes -----------------------------------------------------------------------------
+    def write(self, command: Any) -> Promise[Any] | Coroutine[Any, Any, Any]:
+        """Execute ``command`` on the leader; see ``ReplicaPort.write``.
+
+        On the leader this returns a promise, so the caller does not need a task.
+        """
+        deadline_s = self._clock.now_s() + self._timeout_s
+        pipeline, is_leader_bound = self._leadership.primary_pipeline, command.is_leader_bound
+        if pipeline is None or not pipeline.term:
+            if is_leader_bound:  # pragma: no cover - leadership change race
+                raise NotLeader
+            return self._write(command, deadline_s)
+        size_bytes, is_step = command.size_bytes, command.is_maintenance_step
+        promise = pipeline.submit(command, size_bytes, deadline_s, is_step=is_step)
+        if not is_leader_bound:
+            promise.retry_on(_NO_EFFECT, partial(self._write, command, deadline_s))
+        return promise
+
+    async def _write(self, command: Any, deadline_s: float) -> Any:
+        while True:
+            try:
+                leader_id = self._raft.leader_id
+                if leader_id == self._member_id:
+                    return await self._submit(command, command.size_bytes, deadline_s)
+                if leader_id == 0:
+                    raise NoLeader
+                return await self._forward(leader_id, command, deadline_s)
+            except _NO_EFFECT:
+                await self._wait_before_retry(deadline_s, command.size_bytes)
+
+    def _submit(
+        self, command: Any, size_bytes: int, deadline_s: float | None = None
+    ) -> Promise[Any]:
+        pipeline = self._leadership.primary_pipeline
+        if pipeline is None:
+            raise NotLeader
+        return pipeline.submit(command, size_bytes, deadline_s, is_step=command.is_maintenance_step)
+
+    async def _forward(self, leader_id: int, command: Any, deadline_s: float) -> Any:
+        payload = self._machine.encode_command(command)
+        timeout_s = max(0.0, deadline_s - self._clock.now_s())
+        response = await self._transport.call(leader_id, FORWARD_WRITE_CALL, payload, timeout_s)
+        index = int.from_bytes(response[:_INDEX_BYTES], "big")
+        if index > self._applied.index:
+            # Wait, so that the client sees its own write even in a serializable read here.
+            try:
+                async with asyncio.timeout(self._limits.request_timeout_s):
+                    await self._applied.wait(index)
+            except TimeoutError:
+                pass  # the write is committed and its result is known; only this member lags
+        return self._machine.decode_result(response[_INDEX_BYTES:])
+
+    # --- calls ------------------------------------------------------------------------------
+    async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
+        """Run a registered peer call on the leader; see ``ReplicaPort.call_leader``.
+
+        A remote leader rechecks its own refusals. This member does so too, because a leader of an
+        older release does not, and so that later local reads agree with the refusal.
+        """
+        attempt = partial(self._call_leader, method, payload, timeout_s)
+        return await self._recheck(attempt, accepted_term=self._leadership.term)
+
+    async def _recheck(
+        self, attempt: Callable[[], Awaitable[bytes]], *, accepted_term: int = 0
+    ) -> bytes:
+        """Run ``attempt``; if its refusal may be stale, run it once more after a read barrier.
+
+        The second attempt sees everything that was acknowledged before the request arrived, so its
+        outcome is final. Errors of the barrier propagate.
+
+        ``accepted_term`` is the term in which this member, as leader, authorized the request
+        without a barrier. If that term is over, the authorization may be stale as well, so
+        LeaderChanged is raised and the request does not reach the new leader.
+        """
+        try:
+            return await attempt()
+        except RequestRefused as refusal:
+            if not refusal.MAY_BE_STALE:
+                raise
+        await self._barrier.wait()
+        if accepted_term and accepted_term != self._leadership.term:
+            raise LeaderChanged
+        return await attempt()
+
+    async def _call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
+        deadline_s = self._clock.now_s() + timeout_s
+        # The total wait for a leader, even if the call may take longer.
+        patience_s = self._timeout_s
+        while True:
+            try:
+                leader_id = self._raft.leader_id
+                if leader_id == self._member_id:
+                    return await self.call_local(method, payload)
+                if leader_id == 0:
+                    raise NoLeader
+                left_s = max(0.0, deadline_s - self._clock.now_s())
+                return await self._transport.call(leader_id, method, payload, left_s)
+            except _NO_EFFECT:
+                now_s = self._clock.now_s()
+                await self._wait_before_retry(min(deadline_s, now_s + patience_s), len(payload))
+                patience_s -= self._clock.now_s() - now_s
+
+    async def call_local(self, method: str, payload: bytes) -> bytes:
+        """Run a registered peer call on this member."""
+        return await self._handlers[method](payload)
+
+    def serve(self, method: str, payload: bytes) -> bytes | asyncio.Future[bytes] | Any:
+        """Serve a call from another member. The transport awaits the returned value."""
+        if method == FORWARD_WRITE_CALL:
+            return self._serve_write(payload)
+        handler = self._handlers.get(method)
+        if handler is None:
+            raise PeerFailed(detail=f"unknown call {method!r}")
+        return self._recheck(partial(handler, payload))
+
+    def _serve_write(self, payload: bytes) -> asyncio.Future[bytes]:
+        command = self._machine.decode_command(payload)
+        promise = self._submit(command, len(payload))
+        reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+        def on_done(done: Promise[Any]) -> None:
+            if reply.done():  # pragma: no cover - rare race
+                return
+            if done.cancelled():  # pragma: no cover - defensive
+                reply.cancel()
+                return
+            error = done.exception()
+            if error is not None:
+                reply.set_exception(error)
+                return
+            self._driver.broadcast_commit()  # the forwarding member waits to apply this entry
+            index = self._applied.index.to_bytes(_INDEX_BYTES, "big")
+            reply.set_result(index + self._machine.encode_result(done.result()))
+
+        promise.add_done_callback(on_done)
+        return reply

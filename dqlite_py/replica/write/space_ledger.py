@@ -1,0 +1,205 @@
+"""The leader's account of every member's disk: reported space, minus writes that are under way.
+
+A report covers the log up to the member's applied index. The ledger adds what was proposed after
+that index, and what running transactions have reserved. See DESIGN.md, "Admission by free space".
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple, Protocol
+
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core.free_space import FreeSpaceFloors, SpaceReport
+
+# A member that lags by more entries is charged for the newest ones only.
+_MAX_CHARGES: Final = 8192
+# In this time a member that is short of space checkpoints and trims its log.
+_RECLAIM_S: Final = 4.0
+
+
+class DiskCost(NamedTuple):
+    """The disk space that writes need on a server and on a witness until they are checkpointed."""
+
+    server_bytes: int
+    witness_bytes: int  # a witness stores only the log
+
+
+NO_DISK_COST: Final = DiskCost(0, 0)
+
+
+class SpaceShortage(NamedTuple):
+    """The amounts that explain why a write does not fit on a member's disk."""
+
+    member: str
+    available_bytes: int  # after the other writes in progress
+    needed_bytes: int
+    floor_bytes: int
+
+
+class SpaceReservation(Protocol):
+    """The disk space that a running transaction has claimed."""
+
+    cost: DiskCost  # so far; updated by the transaction's writer thread
+
+
+class _Totals(NamedTuple):
+    """The total disk cost of everything that this member has proposed since it started."""
+
+    server_bytes: int
+    witness_bytes: int
+    keys_bytes: int  # of the primary database only
+
+
+class _Account(NamedTuple):
+    """One member's disk. Its available space is a base value minus the matching running total."""
+
+    member: Member
+    floors: FreeSpaceFloors
+    base_bytes: int
+    keys_base_bytes: int
+
+
+class SpaceLedger:
+    """Decides on the leader whether writes fit on every voter's disk.
+
+    Event loop only, except for ``find_shortage``.
+    """
+
+    def __init__(
+        self, alarms_changed: Callable[[frozenset[int]], None], now_s: Callable[[], float]
+    ) -> None:
+        """``alarms_changed`` receives the ids of the members that have no space for keys."""
+        self._alarms_changed = alarms_changed
+        self._now_s = now_s
+        self._paused_until_s = -math.inf
+        self.full_members: frozenset[int] = frozenset()
+        self._totals = _Totals(0, 0, 0)
+        self._charges: deque[tuple[int, _Totals]] = deque(maxlen=_MAX_CHARGES)  # totals before each
+        self._accounts: tuple[_Account, ...] = ()
+        self._keys_limit_bytes = math.inf  # the total for keys at which the first member is full
+        self.reservations: dict[int, SpaceReservation] = {}  # by the creation index of the database
+
+    def charge(self, index: int, server_bytes: int, witness_bytes: int, *, keys: bool) -> None:
+        """Count a write that ends with the entry at ``index``, until reports cover it."""
+        before = self._totals
+        self._charges.append((index, before))
+        self._totals = _Totals(
+            before.server_bytes + server_bytes,
+            before.witness_bytes + witness_bytes,
+            before.keys_bytes + keys * server_bytes,
+        )
+
+    def clear_charges(self) -> None:
+        """Discard the charges after a change of role, as their indexes may be reused."""
+        self._charges.clear()
+
+    def update_from_reports(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
+        """Rebuild the accounts from the members' reports. A member without one limits no write."""
+        accounts: list[_Account] = []
+        charges = self._charges
+        for member, report in sorted(reports, key=lambda pair: pair[1].applied_index):
+            while charges and charges[0][0] <= report.applied_index:
+                charges.popleft()
+            covered = charges[0][1] if charges else self._totals
+            if not accounts:  # keep the remaining charges for the slowest member's next report
+                charges = charges.copy()
+            total_bytes = covered.witness_bytes if member.is_witness else covered.server_bytes
+            accounts.append(
+                _Account(
+                    member,
+                    report.floors,
+                    report.available_bytes + total_bytes,
+                    report.available_bytes + covered.keys_bytes,
+                )
+            )
+        self._accounts = tuple(accounts)
+        self._keys_limit_bytes = min(
+            (each.keys_base_bytes - each.floors.keys_bytes for each in accounts), default=math.inf
+        )
+
+    @property
+    def needs_fresh_reports(self) -> bool:
+        """Whether unreported writes exceed 1/16 of any server's space above the SQL floor."""
+        if not self._charges:
+            return False
+        total_bytes = self._totals.server_bytes
+        uncovered_bytes = total_bytes - self._charges[0][1].server_bytes
+        return any(
+            16 * uncovered_bytes > each.base_bytes - total_bytes - each.floors.sql_bytes
+            for each in self._accounts
+            if not each.member.is_witness
+        )
+
+    # --- keys -----------------------------------------------------------------------------------
+    # SQL writes in progress do not count here: they leave the space for keys free, and part of
+    # their cost is already in the reports.
+    def raise_alarms_for_batch(self, cost_bytes: int) -> None:
+        """Raise the NOSPACE alarm of each member on which a batch of this cost would not fit."""
+        if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
+            full = {
+                each.member.id
+                for each in self._accounts
+                if self._free_bytes_for_keys(each) < cost_bytes
+            }
+            self.set_alarms(self.full_members | full)
+
+    def update_alarms(self) -> None:
+        """Raise or clear each member's NOSPACE alarm. Clearing needs a margin against flapping."""
+        full = set()
+        for account in self._accounts:
+            is_raised = account.member.id in self.full_members
+            if self._free_bytes_for_keys(account) < is_raised * (account.floors.keys_bytes // 8):
+                full.add(account.member.id)
+        self.set_alarms(frozenset(full))
+
+    def set_alarms(self, member_ids: frozenset[int]) -> None:
+        """Set the members that have no space for keys, and report any change."""
+        if member_ids != self.full_members:
+            self.full_members = member_ids
+            self._alarms_changed(member_ids)
+
+    def _free_bytes_for_keys(self, account: _Account) -> int:
+        return account.keys_base_bytes - self._totals.keys_bytes - account.floors.keys_bytes
+
+    # --- SQL ------------------------------------------------------------------------------------
+    def pace_deletion(self, cost: DiskCost) -> None:
+        """Count a deletion that was admitted below the reserve, and pause SQL writes if necessary.
+
+        Such deletions may use the size of the reserve per ``_RECLAIM_S``, in bursts of half that
+        size.
+        """
+        reserve_bytes = min((each.floors.reserve_bytes for each in self._accounts), default=0)
+        if reserve_bytes:
+            start_s = max(self._paused_until_s, self._now_s() - _RECLAIM_S / 2)
+            self._paused_until_s = start_s + _RECLAIM_S * cost.server_bytes / reserve_bytes
+
+    @property
+    def are_sql_writes_paused(self) -> bool:
+        """Whether SQL writes must wait until the space of recent deletions is reclaimed."""
+        return self._now_s() < self._paused_until_s
+
+    def find_shortage(
+        self,
+        cost: DiskCost,
+        floor_of: Callable[[FreeSpaceFloors], int | None],
+        own: SpaceReservation | None = None,
+    ) -> SpaceShortage | None:
+        """(any thread) Return the first member's shortage if a write does not fit; otherwise None.
+
+        ``floor_of`` selects the floor that must remain free, or returns None to skip a member. A
+        transaction sets its ``cost`` before it calls this, so that of two concurrent transactions
+        at least one sees the other.
+        """
+        # Reservations are read first, because each is charged before it is released.
+        others = [each.cost for each in tuple(self.reservations.values()) if each is not own]
+        accounts, totals = self._accounts, self._totals
+        for member, floors, base_bytes, _ in accounts:
+            floor_bytes, kind = floor_of(floors), int(member.is_witness)
+            available_bytes = base_bytes - totals[kind] - sum(other[kind] for other in others)
+            if floor_bytes is not None and available_bytes - cost[kind] < floor_bytes:
+                name = member.name or f"{member.id:x}"
+                return SpaceShortage(name, available_bytes, cost[kind], floor_bytes)
+        return None

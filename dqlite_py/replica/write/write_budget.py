@@ -1,0 +1,154 @@
+"""The budget that aborts a SQL transaction when it exceeds its quota or a member's free space."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final
+
+from dqlite_py.replica.contract import WriteIntent
+from dqlite_py.replica.core.free_space import FreeSpaceFloors
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.write.space_ledger import NO_DISK_COST, DiskCost, SpaceLedger, SpaceShortage
+from dqlite_py.sqlite.user.statements import SQLITE_FULL, StatementError
+from dqlite_py.system.time_slices import renew_slice
+
+# Deletions may enlarge a database by this much while its disk is full: they write idempotency
+# records and the change feed.
+_DELETION_GROWTH_BYTES: Final = 256 << 10
+_SMALLER_STEPS: Final = "Delete fewer rows at once, and run VACUUM outside of a transaction"
+_SQL_FLOOR: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("sql_bytes")
+_IN_PLACE_FLOOR: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("in_place_bytes")
+_RESERVE: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("reserve_bytes")
+
+
+class WriteBudget:
+    """Enforces the quota and the free-space floors for one database's writes on the leader.
+
+    It implements ``sqlite.batch.Budget``. ``begin`` and ``spend`` run on the database's writer
+    thread, and the other methods on the event loop.
+    """
+
+    def __init__(
+        self, hosted: HostedDatabase, intent: WriteIntent, ledger: SpaceLedger, large_bytes: int
+    ) -> None:
+        """A transaction of more than ``large_bytes`` of pages goes through the overflow file."""
+        self._hosted = hosted
+        self._intent = intent
+        self._ledger = ledger
+        self._large_bytes = large_bytes
+        self.cost = NO_DISK_COST
+        self._start_bytes = 0  # the size of the database when the transaction began
+        self._growth_left_bytes = _DELETION_GROWTH_BYTES
+        self._growth_taken_bytes = 0  # the part of that allowance which this transaction uses
+        self._overdraws = False  # the running transaction is a small deletion below the reserve
+
+    def reserve(self) -> None:
+        """Register with the ledger, so that other databases see the next transaction's cost."""
+        self._ledger.reservations[self._hosted.record.creation_index] = self
+
+    def release(self) -> None:
+        """Remove the reservation of a transaction that has ended or has been charged."""
+        self._ledger.reservations.pop(self._hosted.record.creation_index, None)
+        self.cost = NO_DISK_COST
+
+    def charge_ledger(self, index: int) -> None:
+        """Turn the reservation into a charge for the transaction that was proposed at ``index``."""
+        self._ledger.charge(index, *self.cost, keys=False)
+        self._growth_left_bytes -= self._growth_taken_bytes
+        if self._overdraws:
+            self._ledger.pace_deletion(self.cost)
+        self.release()
+
+    def begin(self) -> None:
+        """(writer) Reset the budget at the start of a transaction."""
+        self.cost, self._growth_taken_bytes, self._overdraws = NO_DISK_COST, 0, False
+        self._start_bytes = self._hosted.db.size_bytes
+        self._intent.reset()
+
+    def check_usage(self, written_bytes: int, size_bytes: int) -> StatementError | None:
+        """(writer) Return SQLITE_FULL if the transaction exceeds the quota or the free space.
+
+        This quota check is approximate. The state machine checks it exactly when a request ends.
+        """
+        renew_slice()  # a few steps of a statement can write hundreds of megabytes
+        quota_bytes, intent = self._hosted.record.quota_bytes, self._intent
+        if not intent.is_subject_to_budget:
+            return None
+        if (
+            quota_bytes
+            and size_bytes > max(quota_bytes, self._start_bytes) + intent.quota_exempt_bytes
+        ):
+            return _full(f"the database may have {quota_bytes} bytes")
+        return self.spend_space(written_bytes, size_bytes, deletes=intent.only_deletes)
+
+    def spend_space(
+        self, written_bytes: int, size_bytes: int, *, deletes: bool = False
+    ) -> StatementError | None:
+        """(writer) Like ``spend``, but check only the free space and not the quota."""
+        # Rolling back a savepoint does not shrink the overflow file.
+        written_bytes = max(written_bytes, self.cost.witness_bytes)
+        growth_bytes = max(0, size_bytes - self._start_bytes)
+        self.cost = cost = disk_cost_of(written_bytes, growth_bytes, self._large_bytes)
+        self._growth_taken_bytes, self._overdraws = 0, False
+        floor_of = _SQL_FLOOR if growth_bytes else _IN_PLACE_FLOOR
+        shortage = self._ledger.find_shortage(cost, floor_of, self)
+        if shortage is None:
+            if growth_bytes:
+                self._growth_left_bytes = _DELETION_GROWTH_BYTES
+            return None
+        if not deletes or growth_bytes > self._growth_left_bytes:
+            return disk_full_error(shortage)
+        self._growth_taken_bytes = growth_bytes
+        return self._spend_on_deletion(cost)
+
+    def _spend_on_deletion(self, cost: DiskCost) -> StatementError | None:
+        """Admit a deletion if it leaves the reserve free.
+
+        A small one is always admitted, but paced.
+        """
+        if self._ledger.find_shortage(cost, _RESERVE, self) is None:
+            return None
+
+        def floor_unless_small(floors: FreeSpaceFloors) -> int | None:
+            is_small = cost.witness_bytes <= floors.reserve_bytes // 8
+            return None if is_small else floors.reserve_bytes
+
+        self._overdraws = True
+        shortage = self._ledger.find_shortage(cost, floor_unless_small, self)
+        return None if shortage is None else disk_full_error(shortage, _SMALLER_STEPS)
+
+
+def write_budget_for(
+    hosted: HostedDatabase, ledger: SpaceLedger, limits: ReplicaLimits
+) -> WriteBudget | None:
+    """Return the write budget of a database, or None if its state machine has no write intent."""
+    intent, large_bytes = hosted.machine.write_intent, limits.multi_part_threshold_bytes
+    return None if intent is None else WriteBudget(hosted, intent, ledger, large_bytes)
+
+
+def disk_cost_of(written_bytes: int, growth_bytes: int, large_bytes: int) -> DiskCost:
+    """Return the disk space that a transaction needs until it is checkpointed.
+
+    Every page is in the log. In a small transaction it also extends the file or is saved in the
+    undo file. In a large one it is in the overflow file, and may extend the file too.
+    """
+    extra_bytes = min(growth_bytes, written_bytes) if written_bytes > large_bytes else 0
+    return DiskCost(2 * written_bytes + extra_bytes, written_bytes)
+
+
+def disk_full_error(
+    shortage: SpaceShortage,
+    remedy: str = "Delete data and run VACUUM, or free space on that member",
+) -> StatementError:
+    """Return the SQLITE_FULL error for a write that does not fit on a member's disk."""
+    available, needed, floor = (f"{max(0, size) / (1 << 20):.1f} MiB" for size in shortage[1:])
+    return _full(
+        f"database or disk is full: {shortage.member} lacks disk space ({available} available, "
+        f"{needed} needed, {floor} must stay free). {remedy}"
+    )
+
+
+def _full(message: str) -> StatementError:
+    return StatementError(code=SQLITE_FULL, message=message, statement=0, offset=-1)

@@ -1,0 +1,464 @@
+"""The queues in front of a database's writer, for batched commands and interactive transactions.
+
+The ``WritePipeline`` takes its next work from here. Waiting requests are served in order and have a
+deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from dqlite_py.errors import (
+    CorruptFile,
+    DqliteError,
+    Fatal,
+    RequestRefused,
+    RequestTimeout,
+    TooManyRequests,
+    TransactionEnded,
+)
+from dqlite_py.loop.promise import Promise
+from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.core.owned_tasks import OwnedTasks
+from dqlite_py.replica.core.read_index import ReadBarrier
+from dqlite_py.replica.storage.hosted_database import HostedDatabase, WriteRequest
+from dqlite_py.replica.write.write_budget import WriteBudget
+from dqlite_py.seams import Clock
+from dqlite_py.sqlite.database import BatchOutcome
+from dqlite_py.sqlite.replacement import ReplacementSource
+
+
+def resolve_promise(promise: Promise[Any], value: Any) -> None:
+    """Resolve a promise with ``value``, or fail it if that is a DqliteError, unless it is done."""
+    if promise.done():
+        return
+    if isinstance(value, DqliteError):
+        promise.set_exception(value)
+    else:
+        promise.set_result(value)
+
+
+def fail_promise(promise: Promise[Any], error: Exception) -> None:
+    """Fail a promise with ``error``, unless it is already done."""
+    if not promise.done():
+        promise.set_exception(error)
+
+
+class WriteQueue:
+    """The bounded queue of write commands for one database. Event loop only."""
+
+    def __init__(self, limits: ReplicaLimits, clock: Clock) -> None:
+        self._limits = limits
+        self._clock = clock
+        self._timeout_s = limits.request_timeout_s
+        self.waiting: deque[WriteRequest] = deque()
+        self.size_bytes = 0
+
+    def add(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
+        """Append a command and return the promise for its result. Raises TooManyRequests.
+
+        ``deadline_s`` defaults to the request timeout from now.
+        """
+        limits = self._limits
+        if (
+            len(self.waiting) >= limits.max_queue_commands
+            or self.size_bytes + size_bytes > limits.max_queue_bytes
+        ):
+            raise TooManyRequests
+        promise: Promise[Any] = Promise()
+        if deadline_s is None:
+            deadline_s = self._clock.now_s() + self._timeout_s
+        self.waiting.append(WriteRequest(command, size_bytes, promise, deadline_s))
+        self.size_bytes += size_bytes
+        return promise
+
+    def expire(self) -> None:
+        """Fail the commands whose deadline has passed with RequestTimeout. They never ran."""
+        now_s = self._clock.now_s()
+        while self.waiting and self.waiting[0].deadline_s < now_s:
+            request = self.waiting.popleft()
+            self.size_bytes -= request.size_bytes
+            fail_promise(request.promise, RequestTimeout())
+
+    def take_batch(self, max_commands: int) -> list[WriteRequest]:
+        """Remove and return the next batch, limited by ``max_commands`` and by the batch size."""
+        taken: list[WriteRequest] = []
+        size_bytes = 0
+        waiting = self.waiting
+        while waiting and len(taken) < max_commands:
+            if taken and size_bytes + waiting[0].size_bytes > self._limits.max_batch_bytes:
+                break
+            request = waiting.popleft()
+            self.size_bytes -= request.size_bytes
+            if request.promise.done():  # the caller was cancelled before the command ran
+                continue
+            size_bytes += request.size_bytes
+            taken.append(request)
+        return taken
+
+    def requeue(self, taken: list[WriteRequest]) -> None:
+        """Put requests back at the front of the queue, in their original order."""
+        for request in reversed(taken):
+            self.waiting.appendleft(request)
+            self.size_bytes += request.size_bytes
+
+    def fail_all(self, error: type[Exception]) -> None:
+        """Fail all queued commands with a new instance of ``error``."""
+        for request in self.waiting:
+            fail_promise(request.promise, error())
+        self.waiting.clear()
+        self.size_bytes = 0
+
+
+_MIN_EXPECTED_COMMANDS = 8  # with fewer, delaying a batch does not pay off
+_ENOUGH_FRACTION = 0.9  # of the expected commands; a few are always late
+
+
+class BatchDelay:
+    """Decides whether queued commands should wait for more, so that they share one log entry.
+
+    Every entry costs the whole cluster messages and disk writes, regardless of its size. While a
+    batch is uncommitted, another one starts only for many commands or large ones. When no batch is
+    in flight, the clients of the previous batch are likely to send again, so a short delay collects
+    most of them. A single client, or one of a few, is never delayed.
+
+    The expected number of commands is recomputed at each commit, as those resolved plus those
+    queued meanwhile. A drop in load therefore costs only one delay.
+    """
+
+    def __init__(self, limits: ReplicaLimits, pump: Callable[[], None]) -> None:
+        """``pump`` is called when the delay has elapsed."""
+        self._limits = limits
+        self._on_elapsed = pump
+        self.expected_commands = 0  # 1 means that commands arrive one at a time
+        self._timer: asyncio.TimerHandle | None = None
+        self._has_elapsed = False
+
+    def record_commit(self, resolved: int, queued: int) -> None:
+        """Update the expected number of commands after a batch has committed."""
+        self.expected_commands = resolved + queued
+
+    def should_wait(self, commands: int, size_bytes: int = 0, *, on_top: bool) -> bool:
+        """Return whether the queued commands should wait for more before they are executed.
+
+        ``on_top`` means that an earlier batch is still uncommitted. ``size_bytes`` matters because
+        a few large commands justify an entry as much as many small ones. Returning False resets the
+        delay for the next batch.
+        """
+        if on_top:
+            min_bytes, max_bytes = self._limits.pipelined_batch_bytes_range
+            is_large = min_bytes <= size_bytes <= max_bytes
+            waits = commands < self._limits.min_pipelined_batch_commands and not is_large
+        elif self._has_elapsed or self.expected_commands < _MIN_EXPECTED_COMMANDS:
+            waits = False
+        else:
+            enough = min(
+                self.expected_commands * _ENOUGH_FRACTION, self._limits.min_pipelined_batch_commands
+            )
+            waits = commands < enough
+            if waits and self._timer is None:
+                loop = asyncio.get_running_loop()
+                self._timer = loop.call_later(self._limits.batch_delay_s, self._end)
+        if not waits:
+            self._has_elapsed = False
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+        return waits
+
+    def _end(self) -> None:
+        self._timer = None
+        self._has_elapsed = True
+        self._on_elapsed()
+
+
+class WriterScheduler:
+    """Alternates a database's write lock between batches and interactive transactions.
+
+    Event loop only.
+    """
+
+    def __init__(
+        self,
+        hosted: HostedDatabase,
+        limits: ReplicaLimits,
+        barrier: ReadBarrier,
+        tasks: OwnedTasks,
+        pump: Callable[[], None],
+        transaction_bytes: Callable[[], int],
+    ) -> None:
+        """``pump`` is called whenever the pipeline may be able to start new work."""
+        self._max_transaction_bytes = transaction_bytes
+        self._hosted = hosted
+        self._limits = limits
+        self._barrier = barrier
+        self.tasks = tasks
+        self._run_next_batch = pump
+        self.waiting_transactions: deque[tuple[InteractiveTransaction, asyncio.Future[None]]] = (
+            deque()
+        )
+        self.batch_ran_last = True  # a batch has run since the last transaction
+        self.current_transaction: InteractiveTransaction | None = None
+        self._pending_commit: PendingCommit | None = None
+
+    # --- called for clients -----------------------------------------------------------------------
+    async def begin_transaction(self, limit_s: float) -> InteractiveTransaction:
+        """Wait for the write lock, and begin an interactive transaction.
+
+        Once its client has been idle for ``limit_s`` in total, a waiting writer ends the
+        transaction. Raises NotLeader, LeaderChanged or RequestTimeout.
+        """
+        transaction = InteractiveTransaction(self, self._hosted, limit_s)
+        lock_granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.waiting_transactions.append((transaction, lock_granted))
+        self._run_next_batch()
+        try:
+            async with asyncio.timeout(self._limits.request_timeout_s):
+                await lock_granted
+            await self._barrier.wait()
+            await transaction.begin(self._max_transaction_bytes())
+        except BaseException as error:
+            # The lock may have been granted just before the error.
+            if transaction is self.current_transaction:  # pragma: no cover - cancellation race
+                transaction.roll_back()
+            if isinstance(error, TimeoutError):  # pragma: no cover - timeout
+                raise RequestTimeout from None
+            raise
+        return transaction
+
+    @property
+    def max_replacement_bytes(self) -> float:
+        """The largest file that may replace the database: any size if it can be sent in parts."""
+        max_bytes = self._max_transaction_bytes()
+        return math.inf if max_bytes > self._limits.max_entry_frames_bytes else max_bytes
+
+    def commit_current(self, last: Callable[[], BatchOutcome]) -> Promise[Any]:
+        """Queue the commit of the current transaction. The pipeline runs ``last`` on the writer."""
+        assert self.current_transaction is not None
+        self.current_transaction.mark_ended()
+        promise: Promise[Any] = Promise()
+        self._pending_commit = WriteRequest(None, 0, promise, 0.0), last
+        self._run_next_batch()
+        return promise
+
+    def roll_back_current(self) -> None:
+        """Roll back the current transaction, then release the write lock."""
+        transaction = self.current_transaction
+        assert transaction is not None
+        transaction.mark_ended()
+        future = self._hosted.writer.run(self._hosted.db.abort_transaction)
+
+        def done(ended: asyncio.Future[None]) -> None:
+            error = None if ended.cancelled() else ended.exception()
+            if error is not None:  # pragma: no cover - SQLite error
+                self.tasks.fail(error)
+            elif transaction is self.current_transaction:  # pragma: no branch - concurrent rollback
+                # Otherwise the pipeline was stopped meanwhile.
+                self.current_transaction = None
+                self._run_next_batch()
+
+        future.add_done_callback(done)
+
+    # --- called by the pipeline -------------------------------------------------------------------
+    @property
+    def has_waiting_transaction(self) -> bool:
+        """Whether an interactive transaction is waiting for the write lock."""
+        while self.waiting_transactions and self.waiting_transactions[0][1].done():
+            self.waiting_transactions.popleft()  # its client was cancelled or timed out
+        return bool(self.waiting_transactions)
+
+    def is_transaction_next(self, queued: int) -> bool:
+        """Return whether a waiting transaction goes before the ``queued`` commands."""
+        return self.has_waiting_transaction and (self.batch_ran_last or not queued)
+
+    def grant_write_lock(self) -> None:
+        """Give the write lock to the next waiting transaction."""
+        transaction, lock_granted = self.waiting_transactions.popleft()
+        self.current_transaction, self.batch_ran_last = transaction, False
+        transaction.start_idle_timer(self._run_next_batch)
+        lock_granted.set_result(None)
+
+    def take_pending_commit(self, queued: int) -> PendingCommit | None:
+        """Return the current transaction's pending commit, or None if it has not requested one.
+
+        An overdue transaction is rolled back if other writers are waiting.
+        """
+        last, self._pending_commit = self._pending_commit, None
+        if last is not None:
+            self.current_transaction = None
+        elif (
+            self.current_transaction is not None
+            and self.current_transaction.is_overdue
+            and (queued or self.has_waiting_transaction)
+        ):
+            self.current_transaction.roll_back()
+        return last
+
+    def fail_all(self, error: type[Exception]) -> None:
+        """End the current transaction, and fail its commit and all waiters with ``error``.
+
+        The caller must roll back the database.
+        """
+        current, self.current_transaction = self.current_transaction, None
+        if current is not None:
+            current.mark_ended()
+        last, self._pending_commit = self._pending_commit, None
+        if last is not None:
+            fail_promise(last[0].promise, error())
+        while self.has_waiting_transaction:
+            self.waiting_transactions.popleft()[1].set_exception(error())
+
+
+T = TypeVar("T")
+PendingCommit = tuple[WriteRequest, Callable[[], BatchOutcome]]
+
+
+class InteractiveTransaction:
+    """A transaction that spans several requests of one client. Event loop only.
+
+    It holds the database's write lock. It begins when there is no speculation and a read barrier
+    has confirmed the leadership, so it sees only committed state (invariant "exclusive
+    transaction"). The client's idle time is limited, but the limit is enforced only when another
+    writer is waiting.
+    """
+
+    def __init__(self, scheduler: WriterScheduler, hosted: HostedDatabase, limit_s: float) -> None:
+        self._scheduler = scheduler
+        self._hosted = hosted
+        self._left_s = limit_s
+        self._ends_s = 0.0  # while the client is idle: when its time runs out
+        self._timer: asyncio.TimerHandle | None = None
+        self._on_overdue: Callable[[], object] = bool
+        self.is_overdue = False
+        self.has_ended = False
+        self.database = hosted.status()
+        self.machine = hosted.machine
+        self.max_replacement_bytes = 0.0  # set by ``begin``
+
+    def start_idle_timer(self, on_overdue: Callable[[], None]) -> None:
+        """Start counting the client's idle time. ``on_overdue`` is called when it is used up."""
+        self._on_overdue = on_overdue
+        self._resume_idle_timer()
+
+    def _resume_idle_timer(self) -> None:
+        """Count the client's idle time until its next statement."""
+
+        def overdue() -> None:
+            self.is_overdue = True
+            self._on_overdue()
+
+        if not self.has_ended:
+            loop = asyncio.get_running_loop()
+            self._ends_s = loop.time() + self._left_s
+            self._timer = loop.call_later(self._left_s, overdue)
+
+    def _pause_idle_timer(self) -> None:
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.cancel()
+            # Do not use ``timer.when()``: uvloop does not provide it for a delay of zero.
+            self._left_s = max(0.0, self._ends_s - asyncio.get_running_loop().time())
+
+    def mark_ended(self) -> None:
+        """Mark the transaction as ended, so that it accepts no further statements."""
+        self.has_ended = True
+        self._pause_idle_timer()
+
+    async def begin(self, max_bytes: int) -> None:
+        """Begin the SQLite transaction, which may change up to ``max_bytes`` of pages."""
+        if self.has_ended:
+            raise TransactionEnded
+        self.database = self._hosted.status()
+        self.max_replacement_bytes = self._scheduler.max_replacement_bytes
+        await self._hosted.writer.run(partial(self._hosted.db.begin, max_bytes))
+
+    async def run(self, job: Callable[[SqlConnection], T]) -> T:
+        """Run ``job`` inside the transaction on the writer thread, and return its result.
+
+        Raises the job's error, TransactionEnded or RequestTooLarge. Cancellation, and a few SQLite
+        errors, end the transaction.
+        """
+        if self.has_ended:
+            raise TransactionEnded
+        database = self._hosted.db
+        self._pause_idle_timer()
+        try:
+            return await self._hosted.writer.run(lambda: database.run_in_transaction(job))
+        except asyncio.CancelledError:  # pragma: no cover - cancellation race
+            self.roll_back()  # the rollback queues behind the job, which may still be running
+            raise
+        except CorruptFile as error:  # pragma: no cover - rare corruption
+            self._scheduler.tasks.fail(error)
+            raise TransactionEnded from error
+        except RequestRefused as error:
+            if self.has_ended:  # a plain refusal would suggest that the transaction continues
+                raise TransactionEnded from error
+            raise
+        finally:
+            if not self.has_ended and not database.can_continue_transaction:
+                self.roll_back()
+            self._resume_idle_timer()
+
+    def commit(self, last: Callable[[SqlConnection], T]) -> Awaitable[T]:
+        """Run ``last`` and commit. The awaitable yields its result once Raft has committed too.
+
+        Any error ends the transaction: that of ``last``, TransactionEnded, RequestTooLarge,
+        NotLeader (no effect) or OutcomeUnknown.
+        """
+        database = self._hosted.db
+        return self._finish(lambda: (database.run_in_transaction(last), database.commit()))
+
+    def reserve_space(self, size_bytes: int) -> None:
+        """(writer) Reserve disk space for a replacement of this size; raises RequestRefused."""
+        budget = self._hosted.db.budget
+        if isinstance(budget, WriteBudget) and (
+            refusal := budget.spend_space(size_bytes, size_bytes)
+        ):
+            raise refusal
+
+    def commit_replacement(
+        self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]
+    ) -> Awaitable[T]:
+        """Like ``commit``, but commit the pages that ``last`` returns instead of what was written.
+
+        If ``last`` returns no pages, nothing is committed. ``last`` enforces
+        ``max_replacement_bytes``. RequestTooLarge means that the disk is full.
+        """
+        database = self._hosted.db
+
+        def replace() -> tuple[T, BatchOutcome]:
+            result, replacement = database.run_in_transaction(last)
+            if replacement is not None:
+                return result, database.replace_contents(replacement)
+            database.abort_transaction()
+            return result, BatchOutcome([], None, database.position())
+
+        return self._finish(replace)
+
+    def _finish(self, commit: Callable[[], tuple[T, BatchOutcome]]) -> Awaitable[T]:
+        if self.has_ended:
+            raise TransactionEnded
+        database = self._hosted.db
+
+        def finish() -> BatchOutcome:
+            try:
+                result, outcome = commit()
+            except Fatal:
+                raise  # pragma: no cover - disk error
+            except DqliteError as error:  # a refusal, which rolls back the whole transaction
+                database.abort_transaction()
+                return BatchOutcome([error], None, database.position())
+            return BatchOutcome([result], outcome.batch, outcome.position)
+
+        return self._scheduler.commit_current(finish)
+
+    def roll_back(self) -> None:
+        """Roll back the transaction, unless it has already ended."""
+        if not self.has_ended:  # pragma: no branch - concurrent rollback
+            self._scheduler.roll_back_current()

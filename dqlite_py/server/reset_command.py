@@ -1,0 +1,146 @@
+"""``--cluster-reset`` and ``--force-new-cluster``: the checks before a reset, and its report."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from dqlite_py.cluster import reset as resets
+from dqlite_py.cluster.reset import SurvivingMember
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config import ServerConfig
+from dqlite_py.errors import InvalidSetting, StartRefused
+from dqlite_py.journal.datadir import DataDir
+from dqlite_py.records import dataclass
+from dqlite_py.replica.contract import Member
+from dqlite_py.seams import Disk
+from dqlite_py.server.log_mtime import preserve_log_mtime
+from dqlite_py.server.reset_safety import (
+    MemberProber,
+    MemberProbeResult,
+    ProbeOutcome,
+    reset_refusal_reason,
+)
+from dqlite_py.server.tls import ServerTls
+from dqlite_py.system import audit
+from dqlite_py.system.network import TcpNetwork
+
+
+@dataclass(frozen=True, slots=True)
+class ResetReport:
+    """The outcome of a cluster reset, as reported to the operator."""
+
+    survivor: SurvivingMember
+    log_written_at: str  # formatted for the report
+    cluster_id: int
+    probes: Sequence[MemberProbeResult]
+
+    def report_lines(self) -> list[str]:
+        """Return the operator's report, one paragraph per line."""
+        survivor, own = self.survivor, self.survivor.identity
+        first = survivor.committed_index + 1
+        kept = (
+            f"Found: {own.name} has the log up to index {survivor.last_index}, last written "
+            f"{self.log_written_at}. Writes that reached only other members are lost."
+        )
+        uncommitted = (
+            f"Entries from {first} on were not known to be committed. They are kept too, and count "
+            "from now on."
+            if first <= survivor.last_index
+            else "All entries were known to be committed."
+        )
+        lines = [kept, uncommitted]
+        if missing := [
+            f"{probe.label} at {probe.url} ({probe.error})"
+            for probe in self.probes
+            if probe.state is ProbeOutcome.UNREACHABLE
+        ]:
+            lines.append(f"Missing, and members no more: {'; '.join(missing)}.")
+        if running := [probe.label for probe in self.probes if probe.state is ProbeOutcome.RUNNING]:
+            lines.append(
+                f"Running with no newer data, and no longer members: {', '.join(running)}. Stop "
+                "them now."
+            )
+        became = f"Cluster {own.cluster_id:x} is {self.cluster_id:x} now, with {own.name} alone."
+        return [*lines, became]
+
+
+def format_utc(unix_s: float) -> str:
+    """Format a time for a report."""
+    return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def require_member_data(config: ServerConfig, disk: Disk) -> None:
+    """Raise StartRefused if the data directory has no member to reset; it is not created."""
+    directory, source = config.member.data_dir, config.reset.restore_path
+    if DataDir.has_identity(disk, directory):
+        return
+    remedy = "name the survivor's --data-dir"
+    if source:
+        remedy = (
+            f"check --data-dir, or, on a new machine, start with --cluster-init --restore {source}"
+        )
+    raise StartRefused(
+        reason=f"{directory} has no member's data, so there is nothing to reset; {remedy}"
+    )
+
+
+async def reset_if_safe(
+    config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
+) -> ResetReport:
+    """Make the member in ``datadir`` a cluster of its own, unless probes show that is unsafe.
+
+    Raises StartRefused, in which case nothing has changed, or a storage error such as CorruptFile.
+    """
+    with preserve_log_mtime(datadir.raft_path) as written_s:
+        survivor = resets.inspect_survivor(datadir, disk)
+    if all(member.is_learner for member in survivor.other_members):
+        raise StartRefused(
+            reason=f"{survivor.identity.name} is the only voter of its cluster already; start it "
+            "as usual"
+        )
+    probes = await probe_other_members(config, datadir, survivor.other_members, token, security)
+    if objection := reset_refusal_reason(survivor, probes):
+        raise StartRefused(reason=objection)
+    resets.reset_to_single_member(datadir, disk, secrets.token_bytes)
+    assert datadir.identity is not None
+    audit.log_event("cluster.reset", cluster=f"{datadir.identity.cluster_id:x}")
+    return ResetReport(survivor, format_utc(written_s), datadir.identity.cluster_id, probes)
+
+
+async def probe_other_members(
+    config: ServerConfig,
+    datadir: DataDir,
+    others: Sequence[Member],
+    token: ClusterToken,
+    security: ServerTls,
+) -> list[MemberProbeResult]:
+    """Probe the other members, and apply ``--cluster-reset-ignore`` to the results.
+
+    Raises InvalidSetting if that flag names no other member.
+    """
+    assert datadir.identity is not None
+    ids = {key: one.id for one in others for key in (one.name, f"{one.id:x}")}
+    if unknown := [name for name in config.reset.ignored_members if name not in ids]:
+        raise InvalidSetting(
+            setting="cluster-reset-ignore",
+            reason=f"{unknown[0]} is not the name or id of another member of this cluster",
+        )
+    ignored = {ids[name] for name in config.reset.ignored_members}
+    own_troubles = "".join(
+        f", and this server's {dated.path} {trouble}"
+        for dated, trouble in security.renewal.expiry_monitor.problems()
+        if dated.port == "peer"
+    )
+
+    def adjusted(probe: MemberProbeResult) -> MemberProbeResult:
+        if probe.state is not ProbeOutcome.UNIDENTIFIED:
+            return probe
+        if probe.member.id in ignored:
+            return replace(probe, state=ProbeOutcome.UNREACHABLE, error=f"ignored: {probe.error}")
+        return replace(probe, error=probe.error + own_troubles)
+
+    prober = MemberProber(datadir.identity, token, TcpNetwork(security.peer_tls))
+    return list(map(adjusted, await prober.probe_all(others, dict(config.join.initial_cluster))))

@@ -1,0 +1,149 @@
+"""``--cluster-reset-restore-path``: the checks before a rollback, and its report."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
+
+from dqlite_py.backup import rollback
+from dqlite_py.backup.restore import RevisionBump, StagedDatabases
+from dqlite_py.backup.rollback import RollbackRecord
+from dqlite_py.backup.snapshot_file import SnapshotManifest
+from dqlite_py.cluster import ids
+from dqlite_py.cluster import reset as resets
+from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, founder_state, load_origin
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config import ServerConfig
+from dqlite_py.errors import CorruptFile, StartRefused
+from dqlite_py.journal.datadir import DataDir
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core import catalog as catalogs
+from dqlite_py.seams import Disk
+from dqlite_py.server.log_mtime import preserve_log_mtime
+from dqlite_py.server.reset_command import format_utc, probe_other_members
+from dqlite_py.server.reset_safety import member_label, rollback_refusal_reason
+from dqlite_py.server.restore_source import resolve_backup
+from dqlite_py.server.tls import ServerTls
+from dqlite_py.system import audit
+
+log = logging.getLogger(__name__)
+
+
+async def roll_back_to_backup(
+    config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
+) -> list[str]:
+    """Replace the member's data with a backup, as a new cluster, and return a report.
+
+    Blocks the event loop, which has nothing else to do. After StartRefused or any other error the
+    member is unchanged, except after DiskFailed; the command can then be repeated.
+    """
+    assert datadir.identity is not None
+    backup = resolve_backup(config, config.reset.restore_path)
+    members = _members(datadir, disk)
+    others = [member for member in members if member.id != datadir.identity.member_id]
+
+    async def require_others_stopped() -> None:
+        probes = await probe_other_members(config, datadir, others, token, security)
+        if objection := rollback_refusal_reason(probes):
+            raise StartRefused(reason=objection)
+
+    await require_others_stopped()
+    revisions = RevisionBump(config.join.bump_revision, config.join.mark_compacted)
+    state = _initial_state(config, datadir, members, token)
+    previous = rollback.load_record(datadir)
+    with rollback.rollback_workspace(datadir, disk) as scratch:
+        with backup.open_snapshot(scratch) as archive:
+            request = _fingerprint(archive.manifest, revisions)
+            if previous is not None and previous.request_fingerprint == request:
+                return ["This rollback is already complete.", *previous.report_lines]
+            staged = rollback.prepare_rollback(datadir, disk, archive, state, revisions)
+        await require_others_stopped()  # unpacking takes long enough for a restart
+        saved_name, cluster_id = _unused_name(datadir, disk), state.identity.cluster_id
+        report = [
+            *_describe_data(backup.path, archive.manifest, staged),
+            *_describe_cluster(datadir, cluster_id, others, saved_name),
+        ]
+        rollback.commit_rollback(datadir, RollbackRecord(cluster_id, saved_name, request, report))
+    audit.log_event("cluster.restore", cluster=f"{cluster_id:x}")
+    return report
+
+
+def _members(datadir: DataDir, disk: Disk) -> Sequence[Member]:
+    """Return the old cluster's members, from the start of the log if the log is damaged."""
+    catalog = catalogs.decode(resets.load_manifest(datadir, disk).payload)
+    try:
+        with preserve_log_mtime(datadir.raft_path):
+            return resets.committed_members(datadir, disk)
+    except CorruptFile as error:
+        log.warning(
+            "the log is damaged, so recently added members cannot be checked",
+            extra={"path": error.path, "remedy": "make sure that all other members are stopped"},
+        )
+        return catalog.members
+
+
+def _initial_state(
+    config: ServerConfig, datadir: DataDir, members: Sequence[Member], token: ClusterToken
+) -> InitialState:
+    """Return the initial state of a new cluster that consists of this member.
+
+    The member keeps its id: the old members dial that id, and so learn that they were removed.
+    """
+    assert datadir.identity is not None
+    member_id, own = datadir.identity.member_id, config.member
+    urls = own.advertise_peer_urls, own.advertise_client_urls
+    for member in members:
+        if member.id == member_id:
+            urls = member.peer_urls, member.client_urls
+    voter = Member(member_id, datadir.identity.name, *urls, False)
+    old = load_origin(datadir)
+    by_certificate = old is not None and old.admits_by_certificate
+    origin = ClusterOrigin(ids.new_cluster_id(secrets.token_bytes), (voter,), {}, by_certificate)
+    return founder_state(voter, origin, token)
+
+
+def _fingerprint(manifest: SnapshotManifest, revisions: RevisionBump) -> str:
+    """Return a hash of the state that a rollback produces, to recognize a repeated command."""
+    databases = [(one.name, one.sha256, one.quota_bytes) for one in manifest.databases]
+    facts = manifest.origin.cluster_id, manifest.origin.index, databases, revisions.amount
+    return sha256(repr(facts).encode()).hexdigest()
+
+
+def _unused_name(datadir: DataDir, disk: Disk) -> str:
+    name = first = time.strftime("before-restore-%Y%m%dT%H%M%SZ", time.gmtime())
+    number = 1
+    while disk.exists(f"{datadir.path}/{name}"):
+        number += 1
+        name = f"{first}-{number}"
+    return name
+
+
+def _describe_data(
+    source: str, manifest: SnapshotManifest, staged: StagedDatabases
+) -> Iterator[str]:
+    yield (
+        f"Restored from {source}: the state of {format_utc(manifest.origin.unix_time_s)}, at revision "
+        f"{manifest.revision}."
+    )
+    if staged.revision > manifest.revision:
+        yield (
+            f"The revision is now {staged.revision} and older ones are compacted, so that "
+            "Kubernetes and other watchers reload their caches."
+        )
+
+
+def _describe_cluster(
+    datadir: DataDir, cluster_id: int, others: Sequence[Member], saved_name: str
+) -> Iterator[str]:
+    old = datadir.identity
+    assert old is not None
+    yield f"Cluster {old.cluster_id:x} is {cluster_id:x} now, with {old.name} as its only member."
+    if others:
+        yield f"No longer members: {', '.join(map(member_label, others))}."
+    yield (
+        f"The previous data is kept in {datadir.path}/{saved_name}. Delete it when you no longer need "
+        "it."
+    )

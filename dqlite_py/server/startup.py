@@ -1,0 +1,323 @@
+"""Server startup: opening the data directory, and creating or joining a cluster if needed."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from dqlite_py.backup import restore, rollback
+from dqlite_py.backup.restore import RevisionBump, StagedDatabases
+from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.cluster import reset as resets
+from dqlite_py.cluster.first_start import FirstStart, StartMode, choose_start_mode, ignored_settings
+from dqlite_py.cluster.initial_state import (
+    ClusterOrigin,
+    InitialState,
+    has_bootstrap_files,
+    load_origin,
+    remove_bootstrap_files,
+    store_initial_state,
+)
+from dqlite_py.cluster.token_rotation import load_former_token
+from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.config import Endpoint, ServerConfig
+from dqlite_py.errors import CorruptFile, InvalidSetting, StartRefused
+from dqlite_py.journal.datadir import RESET_FLAG_FILE, DataDir
+from dqlite_py.records import dataclass
+from dqlite_py.seams import Disk
+from dqlite_py.server.datadir_kind import require_datadir_kind, store_datadir_kind
+from dqlite_py.server.tls import ServerTls, load_server_tls
+from dqlite_py.system import audit
+from dqlite_py.system.listening import ListenAddress, require_addresses_free
+
+T = TypeVar("T")
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterMembership:
+    """The result of startup: a member's open data directory, with its token and TLS settings."""
+
+    datadir: DataDir
+    token: ClusterToken
+    start_mode: StartMode
+    tls: ServerTls
+    origin: ClusterOrigin | None  # how the cluster was created, if this member knows
+    former_cluster_ids: frozenset[int] = frozenset()  # this cluster's ids before its resets
+
+
+async def open_or_join_cluster(
+    config: ServerConfig,
+    disk: Disk,
+    on_tls_failure: Callable[[str], None] | None = None,
+    stop: asyncio.Event | None = None,
+) -> ClusterMembership:
+    """Open the data directory, and create or join a cluster if it belongs to none.
+
+    Existing data takes precedence over flags. Nothing is written before the ports are known to be
+    free. The identity is stored last, so that an interrupted start begins again from scratch.
+
+    ``on_tls_failure`` is called for failed TLS handshakes; see ``load_server_tls``. If ``stop`` is
+    set while the server is waiting for others, this raises CancelledError. On any error, such as
+    StartRefused or InvalidSetting, the directory's lock is released. After those two, a directory
+    that this start created is also removed, unless it has bootstrap files.
+    """
+    if config.reset.reset_and_serve:
+        from dqlite_py.server.reset_command import require_member_data
+
+        require_member_data(config, disk)
+    is_new = not disk.exists(config.member.data_dir)
+    if not DataDir.has_identity(disk, config.member.data_dir):
+        await require_free_ports(config)
+    datadir = DataDir.open(disk, config.member.data_dir)
+    try:
+        require_datadir_kind(datadir, witness=config.join.witness)
+        rollback.finish_rollback(datadir, disk)
+        restore.install_staged(datadir, disk)  # in case a crash interrupted a restore
+        mode = choose_start_mode(datadir.identity is not None, config.join)
+        unused = [f"--{name}" for name in config.restore.given_settings if mode is StartMode.RESUME]
+        for flag in (*ignored_settings(mode, config.join), *unused):
+            log.info(_ignored_flag_message(flag), extra={"flag": flag})
+        security = load_server_tls(config, datadir, disk, on_tls_failure)
+        if mode is StartMode.RESUME:
+            token = _stored_token(datadir)
+            await _resume(config, datadir, disk, token, security)
+            origin = load_origin(datadir)
+        else:
+            state = await _first_start(config, datadir, disk, security, mode, stop)
+            token, origin = state.token, state.origin
+        return ClusterMembership(
+            datadir, token, mode, security, origin, resets.former_cluster_ids(datadir)
+        )
+    except BaseException as error:
+        # Another process may have created or joined a cluster here since ``is_new`` was set.
+        is_empty = is_new and datadir.identity is None and not has_bootstrap_files(datadir)
+        if is_empty and isinstance(error, StartRefused | InvalidSetting):
+            disk.rmtree(datadir.path)
+        datadir.close()
+        raise
+
+
+def _ignored_flag_message(flag: str) -> str:
+    """Return the log message for a first-start flag that existing data makes irrelevant."""
+    if flag == "--server":  # see ``config.loading``
+        return (
+            "nobody is joined anew: the data directory belongs to a cluster; the flag still says "
+            "where this member listens and is reached, unless its peer URLs are given"
+        )
+    return "flag ignored: the data directory belongs to a cluster"
+
+
+async def join_as_witness(config: ServerConfig, disk: Disk) -> None:
+    """Join the cluster as a witness, unless the data directory already belongs to one.
+
+    Raises the same errors as ``open_or_join_cluster``.
+    """
+    if config.reset.reset_and_serve or config.reset.reset_and_exit:
+        raise StartRefused(reason="a witness has no data that a cluster could be made of")
+    (await open_or_join_cluster(config, disk)).datadir.close()
+
+
+async def _resume(
+    config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
+) -> None:
+    """Complete an interrupted first start or reset, and apply ``--force-new-cluster``."""
+    remove_bootstrap_files(datadir)
+    rollback.delete_record(datadir)
+    resets.finish_interrupted_reset(datadir, disk)
+    if config.reset.reset_and_serve:
+        await _force_new_cluster(config, datadir, disk, token, security)
+    else:
+        resets.remove_reset_flag(datadir)
+
+
+async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
+    """Run ``--cluster-reset``: make this member a cluster of its own, and return a report.
+
+    With ``--cluster-reset-restore-path`` the new cluster gets the data of a backup. Raises
+    StartRefused, InvalidSetting or a storage error. A reset is refused if one was done since the
+    last normal start, because the flag may have been left in a unit file.
+    """
+    from dqlite_py.server.reset_command import (  # imported late: rarely needed
+        require_member_data,
+        reset_if_safe,
+    )
+    from dqlite_py.server.rollback_command import roll_back_to_backup
+
+    directory = config.member.data_dir
+    require_member_data(config, disk)
+    if config.join.restore:
+        remedy = "--cluster-reset-restore-path replaces the data of an existing member"
+        log.warning(
+            _ignored_flag_message("--restore"), extra={"flag": "--restore", "remedy": remedy}
+        )
+    datadir = DataDir.open(disk, directory)
+    try:
+        require_datadir_kind(datadir, witness=False)
+        rollback.finish_rollback(datadir, disk)
+        restore.install_staged(datadir, disk)
+        was_interrupted = resets.finish_interrupted_reset(datadir, disk)
+        if config.reset.restore_path:
+            token, security = _stored_token(datadir), load_server_tls(config, datadir, disk)
+            return [
+                *await roll_back_to_backup(config, datadir, disk, token, security),
+                *_next_steps(directory),
+            ]
+        if was_interrupted:
+            return ["The reset that was cut short is complete.", *_next_steps(directory)]
+        if resets.has_reset_flag(datadir):
+            raise StartRefused(
+                reason="the cluster was reset already; start this server without --cluster-reset. "
+                f"To reset it again all the same, remove {directory}/{RESET_FLAG_FILE} before"
+            )
+        security = load_server_tls(config, datadir, disk)
+        done = await reset_if_safe(config, datadir, disk, _stored_token(datadir), security)
+        return [*done.report_lines(), *_next_steps(directory)]
+    finally:
+        datadir.close()
+
+
+def _next_steps(directory: str) -> list[str]:
+    others = (
+        "Then, on each other server and witness, move the data directory away and start it. It "
+        "joins as a new member, through its --initial-cluster or through --server and --token."
+    )
+    return [f"Next: start this server as usual, on {directory}, without --cluster-reset.", others]
+
+
+async def _force_new_cluster(
+    config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
+) -> None:
+    """Apply ``--force-new-cluster``: reset the cluster, unless an earlier start already did."""
+    if resets.has_reset_flag(datadir):
+        why = "it was done at an earlier start; leave the flag out"
+        log.warning("flag ignored", extra={"flag": "--force-new-cluster", "reason": why})
+        return
+    from dqlite_py.server.reset_command import reset_if_safe
+
+    done = await reset_if_safe(config, datadir, disk, token, security)
+    for line in done.report_lines():
+        log.warning("cluster reset", extra={"reason": line})
+
+
+async def _first_start(
+    config: ServerConfig,
+    datadir: DataDir,
+    disk: Disk,
+    security: ServerTls,
+    mode: StartMode,
+    stop: asyncio.Event | None,
+) -> InitialState:
+    """Create or join a cluster and store the initial state.
+
+    A new cluster starts from ``--restore``, if given.
+    """
+    if config.join.token and security.enrollment is not None:
+        # The other servers of --initial-cluster need the CA before the cluster can be created.
+        security.serve_enrollment(ClusterToken.parse(config.join.token))
+    staged = await _cancel_on_stop(stop, _stage_snapshot(config, datadir, disk))
+    first = FirstStart(
+        config,
+        datadir,
+        peers=security.peer_tls,
+        joining=security.join_files,
+        authority=b"" if security.client_ca is None else security.client_ca.pem(),
+    )
+    state = await _cancel_on_stop(stop, first.obtain_initial_state(mode))
+    if staged is not None and state.manifest.index:
+        state = restore.with_staged_databases(state, staged)
+    elif staged is not None:
+        log.warning("snapshot not used: the cluster is there and lets this server back in")
+        disk.rmtree(staged.directory)
+    store_datadir_kind(datadir, witness=config.join.witness)
+    store_initial_state(datadir, disk, state)
+    restore.install_staged(datadir, disk)
+    if staged is not None and state.manifest.index:
+        audit.log_event("cluster.restore", cluster=f"{state.identity.cluster_id:x}")
+    _log_first_start(state)
+    return state
+
+
+async def _stage_snapshot(
+    config: ServerConfig, datadir: DataDir, disk: Disk
+) -> StagedDatabases | None:
+    """Unpack the snapshot of ``--restore`` into the data directory; None without that flag."""
+    join = config.join
+    if not join.restore:
+        return None
+    from dqlite_py.server.restore_source import resolve_backup
+
+    backup = resolve_backup(config, join.restore)
+    revisions = RevisionBump(join.bump_revision, join.mark_compacted)
+    staged = await run_in_backup_thread(
+        partial(restore.stage_backup, datadir, disk, backup, revisions)
+    )
+    fields = {"path": join.restore, "timeline": f"{staged.saved_cluster_id:x}"}
+    log.info(
+        "snapshot unpacked",
+        extra={**fields, "index": staged.saved_index, "revision": staged.revision},
+    )
+    return staged
+
+
+async def _cancel_on_stop(stop: asyncio.Event | None, work: Coroutine[Any, Any, T]) -> T:
+    """Await ``work`` and return its result.
+
+    If ``stop`` is set first, cancel it and raise CancelledError.
+    """
+    working = asyncio.ensure_future(work)
+    waiting: list[asyncio.Future[Any]] = [working]
+    if stop is not None:
+        waiting.append(asyncio.ensure_future(stop.wait()))
+    try:
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        if not working.done():
+            raise asyncio.CancelledError
+        return working.result()
+    finally:
+        for future in waiting:
+            future.cancel()
+        await asyncio.wait(waiting)
+
+
+def _log_first_start(state: InitialState) -> None:
+    identity = state.identity
+    log.info(
+        "cluster founded" if state.manifest.index else "joined a cluster",
+        extra={"cluster": f"{identity.cluster_id:x}", "member": f"{identity.member_id:x}"},
+    )
+
+
+async def require_free_ports(config: ServerConfig) -> None:
+    """Raise StartRefused if one of the configured listen addresses is in use."""
+    own, serving = config.member, config.serving
+    places = []
+    for setting, urls in (
+        ("listen-client-urls", () if config.join.witness else own.listen_client_urls),
+        ("listen-peer-urls", own.listen_peer_urls),
+        ("listen-metrics-urls", own.listen_metrics_urls if own.metrics_port_required else ()),
+        ("listen-client-http-urls", serving.http_urls),
+    ):
+        for url in urls:
+            endpoint = Endpoint.parse(setting, url)
+            if not endpoint.is_unix:  # an existing socket file is replaced
+                places.append(ListenAddress(endpoint.host, endpoint.port, setting))
+    await require_addresses_free(places, reuse_port=serving.reuse_port)
+
+
+def _stored_token(datadir: DataDir) -> ClusterToken:
+    text = datadir.load_token()
+    if text is None:
+        raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
+    former = load_former_token(datadir.path)
+    if former is not None:
+        audit.log_event("token.rotate")
+        log.warning(
+            "the former secret is accepted too",
+            extra={"remedy": "once all members have the new one, run `dqlite-py token forget`"},
+        )
+    return replace(ClusterToken.parse(text), former=former)

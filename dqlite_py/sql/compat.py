@@ -1,0 +1,112 @@
+"""Compatibility with leaders of the first release, which ignore a client's connection state.
+
+Such a leader always enforces foreign keys, so it would cascade deletes even though the program has
+switched them off. A request with connection state is therefore forwarded under a call name that the
+first release does not know. If the leader rejects that name, a request that would behave
+identically is sent again under the old name, and any other request is refused.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+from dqlite_py.errors import PeerFailed
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.replica import Replica
+from dqlite_py.sql import values
+from dqlite_py.sql.machine import request_error
+from dqlite_py.sqlite.user.connection_state import BOOLEAN_PRAGMAS
+from dqlite_py.sqlite.user.statements import SQLITE_ERROR, StatementRunner
+
+CONNECTION_STATE_SUFFIX: Final = ".as_connection"  # appended to the name of a peer call
+_UNKNOWN: Final = "unknown call "  # every release rejects an unknown call with this text
+_READS_COUNTERS: Final = re.compile(r"\blast_insert_rowid\b|changes\s*\(", re.IGNORECASE)
+_DECLARES_FOREIGN_KEY: Final = re.compile(r"\breferences\b", re.IGNORECASE)
+_HAS_FOREIGN_KEYS: Final = """SELECT EXISTS (
+    SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) WHERE t.type = 'table')"""
+_IGNORED_MESSAGE: Final = (
+    "{0} leads, a server of an older version, which would pass over {1}: upgrade it, or let an"
+    " upgraded one lead by `dqlite-py leader move`"
+)
+_RESULT_BYTES: Final = 1 << 10
+
+
+class LegacyLeaderGuard:
+    """A check that one client's statements behave correctly on a leader of the first release."""
+
+    def __init__(self, name: str, connection: pb.Connection, *, foreign_keys_off: bool) -> None:
+        """``foreign_keys_off`` means that the client has disabled foreign keys and none exist."""
+        self._name = name
+        self._connection = connection
+        self._foreign_keys_off = foreign_keys_off
+        self._has_run = False  # after one statement the leader has its own counters
+
+    def require_supported(
+        self, statements: Iterable[str], connection: pb.Connection | None = None
+    ) -> None:
+        """Raise StatementError if the leader would ignore state that the statements depend on.
+
+        ``connection`` is the client's new connection state, if that has changed.
+        """
+        self._connection = connection or self._connection
+        for name in BOOLEAN_PRAGMAS:
+            if getattr(self._connection, name):
+                raise self.unsupported_error(f"PRAGMA {name}=ON")
+        for sql in statements:
+            if self._foreign_keys_off and _DECLARES_FOREIGN_KEY.search(sql):
+                raise self.unsupported_error("PRAGMA foreign_keys=OFF")
+            counts = self._connection.last_insert_rowid or self._connection.total_changes
+            if counts and not self._has_run and (counter := _READS_COUNTERS.search(sql)):
+                raise self.unsupported_error(f"what {counter[0].strip('(')}() is to tell")
+            self._has_run = True
+
+    def unsupported_error(self, ignored: str) -> Exception:
+        """Return the error that names the setting which the leader would ignore."""
+        return request_error(SQLITE_ERROR, _IGNORED_MESSAGE.format(self._name, ignored))
+
+
+async def call_with_connection_state(
+    replica: Replica,
+    method: str,
+    payload: bytes,
+    timeout_s: float,
+    database: str,
+    connection: pb.Connection,
+    statements: Iterable[str] = (),
+) -> tuple[bytes, LegacyLeaderGuard | None]:
+    """Forward a call that carries connection state to the leader.
+
+    Return the response, and a guard for later statements if the leader runs the first release.
+    Raises StatementError, without any effect, if such a leader would run the statements
+    incorrectly.
+    """
+    try:
+        return await replica.call_leader(method + CONNECTION_STATE_SUFFIX, payload, timeout_s), None
+    except PeerFailed as error:
+        if not error.detail.startswith(_UNKNOWN):
+            raise
+    await replica.read_barrier()
+    enforced, declared = (
+        await replica.databases.read(database, partial(_foreign_key_state, connection))
+    )[0]
+    leader_id = replica.status().leader_id
+    name = next((one.name for one in replica.members() if one.id == leader_id), "another")
+    leader = LegacyLeaderGuard(name, connection, foreign_keys_off=not enforced)
+    if declared and not enforced:
+        raise leader.unsupported_error("PRAGMA foreign_keys=OFF")
+    leader.require_supported(statements)
+    return await replica.call_leader(method, payload, timeout_s), leader
+
+
+def _foreign_key_state(connection: pb.Connection, session: SqlConnection) -> tuple[bool, bool]:
+    """(reader) Return whether the connection enforces foreign keys, and whether any exist."""
+    state = values.decode_connection_state(connection)
+    run = StatementRunner(session, is_late=bool, max_result_bytes=_RESULT_BYTES, state=state).run
+    ((hold,),), ((declared,),) = (
+        run(sql, [()]).rows for sql in ("PRAGMA foreign_keys", _HAS_FOREIGN_KEYS)
+    )
+    return bool(hold), bool(declared)

@@ -1,0 +1,185 @@
+"""Idempotency keys: a request that is retried under the same key takes effect only once.
+
+The record of a request is written in the same savepoint as its effect (invariant "atomic
+idempotency keys"). A key begins with a version of the database that the client knew before it first
+sent the request. A key whose record may have been deleted is therefore recognized by its age, and
+refused.
+
+A sequenced key, ``VERSION:seq:CLIENT:NUMBER``, replaces the previous record of its client. Any
+other key has a record of its own. ``idempotency_table`` bounds the total size of the records.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import Any, Final
+
+from dqlite_py.auth.state import AuthState, Caller
+from dqlite_py.errors import OutcomeUnknown, RequestRefused
+from dqlite_py.sql import idempotency_table
+from dqlite_py.sql.idempotency_table import IdempotencyTable, SqliteConnection
+from dqlite_py.sqlite.schema_errors import MissingTableError
+
+RETAINED_ENTRIES: Final = 100_000  # the same in all releases: each relies on the others' expiry
+MAX_STORED_RESPONSE_BYTES: Final = 1 << 20
+MAX_VERSION_DIGITS: Final = 20  # int() refuses strings with thousands of digits
+
+_SEQUENCED: Final = re.compile(r"[0-9]{1,20}:seq:[0-9a-f]{32}:[0-9a-f]{16}")
+_RECORD: Final = "SELECT key, entry, sha256, response, owner FROM _dqlite_requests WHERE key = ?"
+_NEWEST_OF_CLIENT: Final = """SELECT key, entry, sha256, response, owner FROM _dqlite_requests
+    WHERE key > ? AND key < ? ORDER BY key DESC LIMIT 1"""
+_REPLACE_IN_PLACE: Final = """UPDATE _dqlite_requests
+    SET key = ?, entry = ?, sha256 = ?, response = ? WHERE owner = ? AND key = ?
+    AND length(sha256) = length(?3) AND length(response) BETWEEN ? AND ?"""
+
+
+class InvalidKey(RequestRefused):
+    """The idempotency key is malformed, or belongs to another request or another user."""
+
+
+class KeyForgotten(OutcomeUnknown):
+    """The idempotency key's record may have been deleted, so its request may have run already."""
+
+
+class ResponseEvicted(KeyForgotten):
+    """A request has run under the idempotency key, but its response is no longer stored."""
+
+
+def record_owner(state: AuthState, caller: Caller | None) -> str:
+    """Return the user name that owns a caller's idempotency records; empty if auth is off."""
+    return caller.name if state.enabled and caller is not None else ""
+
+
+def fingerprint(request: bytes) -> bytes:
+    """Return a digest of a request, to detect a different request that reuses the same key."""
+    return sha256(request).digest()
+
+
+def find_record(
+    session: SqliteConnection, key: str, expected_fingerprint: bytes, user: str = ""
+) -> tuple[int, bytes] | None:
+    """Look up an idempotency key. Return None if its request has not run yet.
+
+    Otherwise return the index of the last entry before the request ran, and the stored response.
+    ``user`` is empty if authentication is off. Raises InvalidKey or KeyForgotten.
+    """
+    version, colon, _ = key.partition(":")
+    if not colon or not version.isdecimal() or len(version) > MAX_VERSION_DIGITS:
+        raise InvalidKey
+    sequenced = _SEQUENCED.fullmatch(key) is not None
+    if not sequenced and idempotency_table.is_sequenced(key):
+        raise InvalidKey
+    rows = _lookup(session, key, sequenced=sequenced)
+    if rows is None:
+        return None
+    for stored_key, entry, stored, response, name in rows:
+        if user and name and user != name:
+            raise InvalidKey
+        if stored_key < key:
+            # An earlier release may have added this row after a higher one, which has expired.
+            if (
+                name is None
+                and int(version) // 2
+                < IdempotencyTable.load(session, RETAINED_ENTRIES).min_valid_index
+            ):
+                raise KeyForgotten
+            return None
+        if stored_key > key:  # the client has gone on to a later request
+            raise KeyForgotten
+        if stored == idempotency_table.EVICTED_FINGERPRINT:
+            raise ResponseEvicted
+        if stored != expected_fingerprint:
+            raise InvalidKey
+        return entry, response
+    if int(version) // 2 < IdempotencyTable.load(session, RETAINED_ENTRIES).min_valid_index_for(
+        sequenced, user
+    ):
+        raise KeyForgotten
+    return None
+
+
+def _lookup(session: SqliteConnection, key: str, *, sequenced: bool) -> list[Any] | None:
+    """Return the record of a key, or the newest record of its client; None if there is no table.
+
+    ``store_record`` creates the table, after the quota has been checked.
+    """
+    query = (
+        (_NEWEST_OF_CLIENT, idempotency_table.client_key_range(key))
+        if sequenced
+        else (_RECORD, (key,))
+    )
+    try:
+        return list(session.execute(*query))
+    except MissingTableError:  # the table is missing or has an earlier release's schema
+        return list(session.execute(*query)) if migrate_table(session) else None
+
+
+def store_record(
+    session: SqliteConnection,
+    key: str,
+    last_index: int,
+    request_fingerprint: bytes,
+    response: bytes,
+    user: str = "",
+    *,
+    run_cleanup: bool = True,
+) -> None:
+    """Record a request that ``find_record`` has reported as new, in the same transaction.
+
+    ``last_index`` is the index of the last entry that changed the database. ``run_cleanup`` adds
+    one cleanup step, which should happen once per log entry.
+    """
+    record = key, last_index, request_fingerprint, response, user
+    table = None
+    if not _replace_in_place(session, record):
+        table = IdempotencyTable.load(session, RETAINED_ENTRIES)
+        table.put(*record)
+    if run_cleanup:
+        (table or IdempotencyTable.load(session, RETAINED_ENTRIES)).run_cleanup_step(
+            last_index, RETAINED_ENTRIES
+        )
+
+
+def _replace_in_place(
+    session: SqliteConnection, record: tuple[str, int, bytes, bytes, str]
+) -> bool:
+    """Overwrite the client's previous record if both have the same accounted size.
+
+    Return whether the record was replaced. This fast path leaves the table's accounting unchanged.
+    """
+    key, size_bytes, step_bytes = record[0], len(record[3]), idempotency_table.SIZE_STEP_BYTES
+    if size_bytes > idempotency_table.SMALL_RESPONSE_BYTES or not idempotency_table.is_sequenced(
+        key
+    ):
+        return False
+    digits = idempotency_table.SEQUENCE_DIGITS
+    previous = f"{key[:-digits]}{int(key[-digits:], 16) - 1:016x}"
+    counted_bytes = -(-size_bytes // step_bytes) * step_bytes
+    values = *record, previous, counted_bytes - step_bytes + 1, counted_bytes
+    try:
+        session.execute(_REPLACE_IN_PLACE, values)
+    except MissingTableError:  # there is no table yet
+        return False
+    return bool(session.changes())
+
+
+def migrate_table(session: SqliteConnection) -> bool:
+    """Migrate the records that an earlier release has written; return whether the table exists."""
+    if not session.execute(
+        "SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'"
+    ).fetchall():
+        return False
+    IdempotencyTable.load(session, RETAINED_ENTRIES)
+    return True
+
+
+def prepare_table_for_copy(session: SqliteConnection) -> None:
+    """Make the next write measure the table again, because a copy of its rows needs fewer pages."""
+    if migrate_table(session):
+        IdempotencyTable.load(session, RETAINED_ENTRIES).schedule_cleanup()
+
+
+def stored_bytes(session: SqliteConnection) -> int:
+    """Return the size of the pages that hold idempotency records, which the quota excludes."""
+    return IdempotencyTable.load_read_only(session)[0].file_bytes

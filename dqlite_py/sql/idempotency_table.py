@@ -1,0 +1,384 @@
+"""The hidden table of idempotency records: its schema, its size limits, and eviction.
+
+Servers of earlier releases read and write the same table, so it keeps their columns, and a trigger
+applies the rules that they do not know. All accounting is in one row of the table, so it is rolled
+back, replicated and restored together with the records. See "Idempotency keys" in DESIGN.md.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from dataclasses import field
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgpack
+
+from dqlite_py.records import dataclass
+from dqlite_py.sqlite.schema_errors import MissingTableError
+
+SqliteConnection: TypeAlias = Any  # an apsw connection, whose rows are untyped
+
+MAX_RECORD_BYTES: Final = 16 << 20  # total of all records, including small responses
+MAX_RESPONSE_BYTES: Final = 8 << 20  # total of all other responses
+SMALL_RESPONSE_BYTES: Final = 256
+SIZE_STEP_BYTES: Final = 64  # small responses are counted in multiples of this
+SEQUENCE_DIGITS: Final = 16
+EVICTED_FINGERPRINT: Final = b"evicted"  # replaces the fingerprint when a response is evicted
+
+_LARGE_RESPONSE_BYTES: Final = 16 << 10
+_RECORD_OVERHEAD_BYTES: Final = 56  # the fingerprint, the entry and the headers of two cells
+_MAX_COMMIT_KEY_CHARACTERS: Final = 80  # the drivers' keys are shorter
+# One cleanup step stays well below 4 MiB of pages, because after a larger transaction a cluster can
+# no longer be downgraded to the first release.
+_STEP_RECORDS: Final = 200
+_STEP_PAGES: Final = 288
+_POINTER_BYTES: Final = 5  # for each page; see "Pointer Map Pages" in the SQLite file format
+_SEQUENCED: Final = re.compile(r"[^:]*:seq:")
+
+# Two rows are not records. The row "floor" holds the minimum valid index for all keys in its column
+# `entry`, because earlier releases take the lowest entry as that minimum. The row "state" has an
+# entry that those releases never expire. Its column sha256 holds the highest minimum of any pool,
+# for the trigger, and its owner is NULL after an earlier release has written.
+_SCHEMA: Final = """
+    CREATE TABLE IF NOT EXISTS _dqlite_requests(key TEXT PRIMARY KEY, entry INTEGER NOT NULL,
+        sha256 BLOB NOT NULL, response BLOB NOT NULL, owner TEXT) WITHOUT ROWID;
+    CREATE INDEX IF NOT EXISTS _dqlite_requests_by_entry ON _dqlite_requests(entry)"""
+_GUARD: Final = """
+    CREATE TRIGGER IF NOT EXISTS _dqlite_requests_guard BEFORE INSERT ON _dqlite_requests
+    WHEN NEW.owner IS NULL BEGIN
+        SELECT RAISE(ABORT, 'the idempotency key is too old')
+        WHERE coalesce(
+            (SELECT max(key) > NEW.key FROM _dqlite_requests
+                WHERE substr(NEW.key, instr(NEW.key, ':'), 5) = ':seq:'
+                AND key > substr(NEW.key, 1, length(NEW.key) - 16)
+                AND key < substr(NEW.key, 1, length(NEW.key) - 16) || '~'),
+            (SELECT CAST(NEW.key AS INTEGER) / 2 < sha256 FROM _dqlite_requests
+                WHERE key = 'state'));
+        UPDATE _dqlite_requests SET owner = NULL WHERE key = 'state';
+    END"""
+_STATE: Final = "SELECT response, owner FROM _dqlite_requests WHERE key = 'state'"
+_RECORDS: Final = """SELECT key, entry, length(sha256), length(response), coalesce(owner, '')
+    FROM _dqlite_requests WHERE +key NOT IN ('floor', 'state') """
+_EXPIRED: Final = """AND entry < (SELECT max(entry) FROM _dqlite_requests WHERE entry < ?)
+    ORDER BY entry, key LIMIT ?"""
+_PAGES: Final = """SELECT sum(pageno) FROM dbstat WHERE aggregate = TRUE
+    AND name IN ('_dqlite_requests', '_dqlite_requests_by_entry')"""
+
+
+def is_sequenced(key: str) -> bool:
+    """Return whether an idempotency key has the form with a client ID and a sequence number."""
+    return _SEQUENCED.match(key) is not None
+
+
+def client_key_range(key: str) -> tuple[str, str]:
+    """Return the exclusive lower and upper bounds of all keys of a sequenced key's client."""
+    prefix = key[:-SEQUENCE_DIGITS]
+    return prefix, prefix + "~"
+
+
+class EvictionPoolId(NamedTuple):
+    """The identity of a pool: records or responses that are counted and evicted together."""
+
+    content: str  # "records", "responses" or "large responses"
+    sequenced: bool
+    owner: str
+
+
+class IdempotencyRecord(NamedTuple):
+    """The properties of an idempotency record that determine its size and its eviction pools."""
+
+    key: str
+    log_index: int  # the last entry that had changed the database when the request ran
+    fingerprint_bytes: int  # 0 for the commit of an interactive transaction
+    response_bytes: int
+    owner: str  # the user; empty if it is unknown or authentication was off
+
+    def bytes_by_pool(self) -> dict[EvictionPoolId, int]:
+        """Return the number of bytes that this record adds to each eviction pool.
+
+        The record of an interactive commit belongs to no pool and is never evicted, because a
+        leader of an earlier release would then report the transaction as not committed. A log entry
+        holds at most one such commit, so expiry bounds their number.
+        """
+        if not self.fingerprint_bytes and len(self.key) <= _MAX_COMMIT_KEY_CHARACTERS:
+            return {}
+        sequenced = is_sequenced(self.key)
+        # The index has a second copy of the key.
+        size_bytes = 2 * len(self.key.encode()) + len(self.owner.encode()) + _RECORD_OVERHEAD_BYTES
+        records = EvictionPoolId("records", sequenced, self.owner)
+        if self.response_bytes <= SMALL_RESPONSE_BYTES:
+            steps = -(-self.response_bytes // SIZE_STEP_BYTES)
+            return {records: size_bytes + steps * SIZE_STEP_BYTES}
+        content = "large responses" if self.response_bytes > _LARGE_RESPONSE_BYTES else "responses"
+        return {
+            records: size_bytes,
+            EvictionPoolId(content, sequenced, self.owner): self.response_bytes,
+        }
+
+
+@dataclass(slots=True)
+class _Pool:
+    size_bytes: int = 0
+    floor: int = 0  # one more than the highest entry that was evicted from the pool
+
+
+@dataclass(slots=True)
+class IdempotencyTable:
+    """The idempotency table and its size accounting, as the current write transaction sees them.
+
+    An instance is valid for one request.
+    """
+
+    session: SqliteConnection
+    min_valid_index: int = 0  # records with a lower entry may have expired
+    size_bytes: int = 0  # size of the pages of the table and its index
+    freed_pages: int = 0  # pages that records have freed but the file still contains
+    next_expiry_index: int = 0  # the log index at which expiry is due again
+    pools: dict[EvictionPoolId, _Pool] = field(default_factory=dict)
+    page_bytes: int = 4096
+
+    @property
+    def file_bytes(self) -> int:
+        """The bytes that the table adds to the file: its pages and their pointer map entries."""
+        return self.size_bytes + self.size_bytes // self.page_bytes * _POINTER_BYTES
+
+    # --- loading and saving ---------------------------------------------------------------------
+    @classmethod
+    def load_read_only(cls, session: SqliteConnection) -> tuple[IdempotencyTable, bool]:
+        """Return the table with its saved accounting, and whether that is current.
+
+        Writes nothing.
+        """
+        try:
+            rows = session.execute(_STATE).fetchall()
+        except MissingTableError:  # the table is missing or has an earlier release's schema
+            rows = []
+        if not rows:
+            return cls(session), False
+        ((packed, owner),) = rows
+        floor, size_bytes, freed_pages, next_expiry, saved, page_bytes = msgpack.unpackb(packed)
+        pools = {EvictionPoolId(*pool[:3]): _Pool(*pool[3:]) for pool in saved}
+        table = cls(session, floor, size_bytes, freed_pages, next_expiry, pools, page_bytes)
+        return table, owner is not None
+
+    @classmethod
+    def load(cls, session: SqliteConnection, retained_entries: int) -> IdempotencyTable:
+        """Return the table, after creating it or migrating an earlier release's rows if needed."""
+        table, is_current = cls.load_read_only(session)
+        if not is_current:
+            table.migrate(retained_entries)
+        return table
+
+    def migrate(self, retained_entries: int) -> None:
+        """Create the missing parts of the table's schema, and recount all records."""
+        self.session.execute(_SCHEMA)
+        columns = self.session.execute("PRAGMA table_info(_dqlite_requests)").fetchall()
+        if "owner" not in (column[1] for column in columns):
+            self.session.execute("ALTER TABLE _dqlite_requests ADD COLUMN owner TEXT")
+        self.session.execute(_GUARD)
+        self._recount(retained_entries)
+
+    def _recount(self, retained_entries: int) -> None:
+        query = "SELECT min(entry), max(entry) FROM _dqlite_requests WHERE key <> 'state'"
+        ((oldest, newest),) = self.session.execute(query).fetchall()
+        # An earlier release expires records without saving a floor. It deletes the row "floor"
+        # with them, and retains a record that is as old.
+        markers = "SELECT count(*) FROM _dqlite_requests WHERE key IN ('floor', 'state')"
+        has_lost_floor = self._query_int(markers) == 1
+        has_expired = has_lost_floor or (oldest is not None and oldest < newest - retained_entries)
+        self._raise_min_valid_index(oldest if has_expired else 0)
+        for pool in self.pools.values():
+            pool.size_bytes = 0
+        for row in self.session.execute(_RECORDS):
+            self._count(IdempotencyRecord(*row), 1)
+        self._measure()
+        self._save()
+
+    def _save(self) -> None:
+        pools = [
+            (*name, pool.size_bytes, pool.floor)
+            for name, pool in self.pools.items()
+            if pool.size_bytes or pool.floor > self.min_valid_index
+        ]
+        packed = msgpack.packb(
+            (
+                self.min_valid_index,
+                self.size_bytes,
+                self.freed_pages,
+                self.next_expiry_index,
+                pools,
+                self.page_bytes,
+            )
+        )
+        values = self.min_valid_index_for(None, ""), packed
+        self.session.execute(
+            "INSERT INTO _dqlite_requests VALUES('state', 1 << 62, ?1, ?2, '') "
+            "ON CONFLICT DO UPDATE SET sha256 = ?1, response = ?2, owner = ''",
+            values,
+        )
+
+    def _raise_min_valid_index(self, floor: int) -> None:
+        self.min_valid_index = max(self.min_valid_index, floor)
+        replace = "REPLACE INTO _dqlite_requests VALUES('floor', ?, x'', x'', '')"
+        self.session.execute(replace, (self.min_valid_index,))
+
+    def min_valid_index_for(self, sequenced: bool | None, user: str) -> int:
+        """Return the log index below which records of this kind of key and user may be missing.
+
+        If ``sequenced`` is None, both kinds of keys count. If ``user`` is empty, all users count.
+        """
+        floor = self.min_valid_index
+        for name, pool in self.pools.items():
+            is_own = not user or name.owner in (user, "")
+            if is_own and name.content == "records" and sequenced in (None, name.sequenced):
+                floor = max(floor, pool.floor)
+        return floor
+
+    # --- adding a record ------------------------------------------------------------------------
+    def put(self, key: str, entry: int, fingerprint: bytes, response: bytes, owner: str) -> None:
+        """Add a record, which replaces the previous one of the same client if the key is sequenced.
+
+        If a size limit is exceeded, about as many bytes are evicted as the new record adds.
+        """
+        pages_before = self._used_pages()
+        if is_sequenced(key):
+            newest = _RECORDS + "AND key > ? AND key < ? ORDER BY key DESC LIMIT 1"
+            for row in self.session.execute(newest, client_key_range(key)).fetchall():
+                self._delete(IdempotencyRecord(*row))
+        row = key, entry, fingerprint, response, owner
+        self.session.execute("INSERT INTO _dqlite_requests VALUES(?, ?, ?, ?, ?)", row)
+        record = IdempotencyRecord(key, entry, len(fingerprint), len(response), owner)
+        self._count(record, 1)
+        for name, size_bytes in record.bytes_by_pool().items():
+            self._evict(records=name.content == "records", max_bytes=size_bytes, spared=key)
+        if self._account_pages(pages_before) < 0:
+            self._shrink_file()
+        self._save()
+
+    def _count(self, record: IdempotencyRecord, sign: int) -> None:
+        for name, size_bytes in record.bytes_by_pool().items():
+            self.pools.setdefault(name, _Pool()).size_bytes += sign * size_bytes
+
+    def _delete(self, record: IdempotencyRecord) -> None:
+        self.session.execute("DELETE FROM _dqlite_requests WHERE key = ?", (record.key,))
+        self._count(record, -1)
+
+    # --- cleanup ----------------------------------------------------------------------------------
+    def run_cleanup_step(self, newest: int, retained_entries: int) -> None:
+        """Run one bounded step of expiry, eviction and file shrinking, if any of them is due."""
+        expires = newest >= self.next_expiry_index
+        is_over = self._excess_bytes(records=True) > 0 or self._excess_bytes(records=False) > 0
+        if not (expires or is_over or self.freed_pages):
+            return
+        pages_before = self._used_pages()
+        has_expired_all = expires and self._expire(newest - retained_entries)
+        for records in (False, True):
+            self._evict(records=records, max_records=_STEP_RECORDS)
+        self._account_pages(pages_before)
+        if has_expired_all:
+            self.next_expiry_index = newest + retained_entries // 10
+            self._measure()  # replacing a record in place can split or merge a page unnoticed
+        self._shrink_file()
+        self._save()
+
+    def schedule_cleanup(self) -> None:
+        """Make the next cleanup step expire old records and measure the table's pages again."""
+        self.next_expiry_index = 0
+        self._save()
+
+    def _expire(self, before: int) -> bool:
+        """Delete one batch of records older than entry ``before``; return whether none remain.
+
+        The newest of these records are retained. A record stores the index of the entry before its
+        request, so the request itself may have been committed much later, possibly just now.
+        """
+        rows = self.session.execute(_RECORDS + _EXPIRED, (before, _STEP_RECORDS))
+        expired = [IdempotencyRecord(*row) for row in rows]
+        for record in expired:
+            self._delete(record)
+        if expired:
+            self._raise_min_valid_index(expired[-1].log_index + 1)
+        return len(expired) < _STEP_RECORDS
+
+    # --- eviction -------------------------------------------------------------------------------
+    def _sizes(self, *, records: bool) -> dict[EvictionPoolId, int]:
+        """Return the sizes of the pools of records, or else those of the pools of responses."""
+        pools = self.pools.items()
+        return {name: p.size_bytes for name, p in pools if (name.content == "records") == records}
+
+    def _excess_bytes(self, *, records: bool) -> int:
+        limit_bytes = MAX_RECORD_BYTES if records else MAX_RESPONSE_BYTES
+        return sum(self._sizes(records=records).values()) - limit_bytes
+
+    def _evict(
+        self, *, records: bool, max_bytes: int = 1 << 62, max_records: int = -1, spared: str = ""
+    ) -> None:
+        """While a limit is exceeded, evict the oldest record or response of the largest pool."""
+        while max_bytes > 0 and max_records != 0 and self._excess_bytes(records=records) > 0:
+            sizes = self._sizes(records=records)
+            name = max(sizes, key=sizes.__getitem__)
+            victim = self._oldest(name, spared)
+            if victim is None:
+                return
+            self.pools[name].floor = max(self.pools[name].floor, victim.log_index + 1)
+            if records:
+                self._delete(victim)
+            else:
+                self._drop_response(victim)
+            max_bytes -= victim.bytes_by_pool()[name]
+            max_records -= 1
+
+    def _oldest(self, name: EvictionPoolId, spared: str) -> IdempotencyRecord | None:
+        query = _RECORDS + "AND entry >= ? AND +key <> ? ORDER BY entry, key"
+        with closing(self.session.execute(query, (self.pools[name].floor - 1, spared))) as rows:
+            for record in map(IdempotencyRecord._make, rows):
+                if name in record.bytes_by_pool() and not self._hides_another(name, record):
+                    return record
+        return None
+
+    def _hides_another(self, name: EvictionPoolId, record: IdempotencyRecord) -> bool:
+        """Return whether deleting a record would make an older one its client's newest.
+
+        An earlier release adds a row for each request of a client. Such rows expire in order.
+        """
+        if not (name.sequenced and name.content == "records"):
+            return False
+        query = "SELECT 1 FROM _dqlite_requests WHERE key > ? AND key < ? LIMIT 1"
+        bounds = client_key_range(record.key)[0], record.key
+        return bool(self.session.execute(query, bounds).fetchall())
+
+    def _drop_response(self, record: IdempotencyRecord) -> None:
+        update = "UPDATE _dqlite_requests SET sha256 = ?, response = x'' WHERE key = ?"
+        self.session.execute(update, (EVICTED_FINGERPRINT, record.key))
+        self._count(record, -1)
+        self._count(record._replace(response_bytes=0), 1)
+
+    # --- pages ----------------------------------------------------------------------------------
+    def _query_int(self, query: str) -> int:
+        ((number,),) = self.session.execute(query).fetchall()
+        return int(number)
+
+    def _used_pages(self) -> int:
+        """Return the number of pages that are neither free nor pointer maps."""
+        pages = self._query_int("PRAGMA page_count")
+        pointer_maps = (pages - 2) // (self.page_bytes // _POINTER_BYTES + 1) + 1
+        return pages - pointer_maps - self._query_int("PRAGMA freelist_count")
+
+    def _measure(self) -> None:
+        self.page_bytes = self._query_int("PRAGMA page_size")
+        self.size_bytes = self._query_int(_PAGES) * self.page_bytes
+
+    def _account_pages(self, pages_before: int) -> int:
+        """Attribute the change in used pages to the table, and return it."""
+        added_pages = self._used_pages() - pages_before
+        self.size_bytes += added_pages * self.page_bytes
+        self.freed_pages = max(0, self.freed_pages - added_pages)
+        return added_pages
+
+    def _shrink_file(self) -> None:
+        """Remove freed pages from the file; otherwise they would count against the quota."""
+        self.freed_pages = min(self.freed_pages, self._query_int("PRAGMA freelist_count"))
+        if pages := min(self.freed_pages, _STEP_PAGES):
+            self.session.execute(f"PRAGMA incremental_vacuum({pages})").fetchall()
+            self.freed_pages -= pages

@@ -1,0 +1,407 @@
+"""Streaming of a query's rows to a client while SQLite is still producing them.
+
+The reader thread waits briefly for the client (backpressure), so that unwanted rows are not read
+and the first rows do not compete with later ones for the CPU. After that it runs ahead: unsent rows
+stay in memory while they fit, and are spooled to a file otherwise. A query therefore finishes
+quickly and does not pin pages in the WAL, however slow its client is. The reader thread encodes
+each row, so the event loop does no work per row.
+
+The memory is charged to the query's tenant (see ``admission``). When the tenant's share is used up,
+rows go through the file in small chunks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import struct
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from typing import Any, Final
+
+import msgpack
+
+from dqlite_py.errors import NotCapable, ReadInterrupted, ReadOvertaken
+from dqlite_py.loop.tenants import charged_to
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.replica.storage.spool import ResultSpool
+from dqlite_py.replica.user_databases import StreamingQuery
+from dqlite_py.sql import values
+from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission
+from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sql.machine import request_error
+from dqlite_py.sqlite.user.statements import (
+    SQLITE_INTERRUPT,
+    SQLITE_TOOBIG,
+    Row,
+    StatementError,
+    StatementRunner,
+)
+from dqlite_py.sqlite.user.table_access import TableSet
+from dqlite_py.system import time_slices
+
+FIRST_CHUNK_BYTES: Final = 8 << 10  # each later chunk may be twice as large
+MAX_CHUNK_BYTES: Final = 128 << 10
+MAX_CHUNK_DELAY_S: Final = 0.01  # how long finished rows wait for their chunk to fill
+MAX_MESSAGE_BYTES: Final = 64 << 10
+MAX_MESSAGE_ROWS: Final = 500  # the event loop serves other work between messages
+MAX_BUFFER_BYTES = 1 << 20  # per query
+MAX_READ_AHEAD_CHUNKS: Final = 6
+BACKPRESSURE_AFTER_BYTES: Final = 64 << 10  # smaller results never wait for the client
+FIRST_PAUSE_S: Final = 0.0005  # short, so that a fast client does not wait for rows
+MAX_PAUSE_S: Final = 0.004  # longer, so that a slow client is not polled constantly
+MAX_TOTAL_PAUSE_S: Final = 2.0  # per query
+MAX_SPOOL_BYTES = 4 << 30  # how far a query may run ahead of its client
+QUERY_STARVED_ERROR: Final = request_error(
+    SQLITE_INTERRUPT,
+    "interrupted: too much is written for a query that takes so long; ask for less at once",
+)
+STREAM_ABORTED_ERROR: Final = request_error(
+    SQLITE_INTERRUPT,
+    "interrupted: the rows broke off, read again; the server needed the room for writes, or has "
+    "followed another leader",
+)
+_LARGE_CHUNK_BYTES: Final = 32 << 10  # larger chunks are charged when read back from the file
+# Roughly the time that the event loop needs for one message of packed and of plain rows.
+_PACKED_MESSAGE_S: Final = 0.0001
+_ROWS_MESSAGE_S: Final = 0.001
+_ANY_SIZE: Final = 1 << 62
+_ARRAY: Final = struct.Struct(">BI")  # MessagePack's header of an array of any length
+_ARRAY_32: Final = 0xDD
+
+
+class _RowLimitReached(Exception):
+    """The query has produced as many rows as the client requested."""
+
+
+class ResultStream:
+    """A queue of one query's rows between a reader thread and a client. The caller closes it."""
+
+    def __init__(
+        self,
+        request: pb.QueryRequest,
+        spool: ResultSpool,
+        now_s: Callable[[], float],
+        pause: Callable[[float], None],
+        limit_s: float,
+        admission: SqlAdmission,
+        ticket: AdmissionTicket,
+    ) -> None:
+        """``pause`` makes the reader thread sleep. ``limit_s`` is ``SqlLimits.query_cpu_s``.
+
+        The stream takes ownership of ``ticket`` and releases it in ``close``.
+        """
+        self.tenant = tenant = ticket.tenant
+        self._ticket = ticket
+        self._memory = admission.memory_for_rows(tenant)
+        self._streams = admission.stream_time_share
+        self._unspooled = admission.unspooled_row_quota
+        self._unspooled_bytes = 0  # charged to that quota for the chunk being sent
+        self.version = 0  # the database version that the query read
+        self._request = request
+        self._spool = spool
+        self._now_s = now_s
+        self._pause = pause
+        self._pauses_s_left = MAX_TOTAL_PAUSE_S
+        self._cpu_deadline = CpuDeadline(request.timeout_ms, limit_s, tenant=tenant.name)
+        self._flow: StreamingQuery | None = None
+        self._closed = False
+        # Event loop only: the query's task, and an event set when it has rows or has ended.
+        self._query: asyncio.Future[int] | None = None
+        self._progress = asyncio.Event()
+        # Each item is a chunk or its offset in the file, and its size. Each of the counters below
+        # is written by only one thread.
+        self._queue: deque[tuple[bytes | int, int]] = deque()
+        self._put_bytes = self._taken_bytes = 0  # in memory
+        self._put_files = self._taken_files = 0
+        self._taken = 0
+        self._columns: list[tuple[str, str]] = []
+        self._tables: TableSet = None  # the tables that the query reads
+        self._error: StatementError | None = None  # sent after all rows, and invalidates them
+        self._leader_response: pb.QueryResponse | None = None  # set if the query was forwarded
+        self._ignores_version = False  # the leader is too old to accept a forwarded query
+        self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
+        self._pending_rows: list[bytes] = []  # the encoded rows of the unfinished chunk
+        self._chunk_bytes = FIRST_CHUNK_BYTES
+        self._max_chunk_bytes = MAX_CHUNK_BYTES
+        self._rows_left = request.max_rows
+        self._produced_bytes = self._file_bytes = 0
+        self._last_flush_s = -math.inf
+
+    # --- on a reader thread -----------------------------------------------------------------
+    def run_query(self, session: object, flow: StreamingQuery | None = None, sql: str = "") -> None:
+        """Run the query, and queue its rows or its error. A second call restarts the query.
+
+        Without ``flow``, no row is sent before the query ends. ``sql`` replaces the request's
+        statement.
+        """
+        self._restart()
+        self._cpu_deadline.start()
+        self._flow = flow
+        request = self._request
+        statement = request.statement
+        statements = StatementRunner(
+            session,
+            is_late=self._is_late,
+            deadline=self._cpu_deadline,
+            max_result_bytes=_ANY_SIZE,
+            state=values.decode_connection_state(request.connection, self.version),
+        )
+
+        def take(columns: list[tuple[str, str]], rows: Iterable[Row]) -> None:
+            self._columns, self._tables = columns, self._tables_of(statements)
+            # Rows are encoded one by one, because the next may be large and two large rows should
+            # not be in memory together. This loop takes most of a scan's time.
+            add, size_bytes = self._pending_rows.append, 0
+            for packed in map(self._pack, self._limit_rows(rows) if self._rows_left else rows):
+                add(packed)
+                size_bytes += len(packed)
+                if size_bytes > self._chunk_bytes:
+                    del packed  # the chunk holds it now
+                    size_bytes = 0
+                    self._chunk_bytes = min(2 * self._chunk_bytes, self._max_chunk_bytes)
+                    self._flush_chunk(self._now_s())
+                    time_slices.wait_for_slice(self.tenant.name)
+
+        try:
+            result = statements.run(sql or statement.sql, values.decode_parameters(statement), take)
+            self._columns, self._tables = result.columns, self._tables_of(statements)
+        except _RowLimitReached:
+            pass
+        except StatementError as error:
+            if flow is None or not flow.has_sent_rows:
+                self._restart()
+            self._error = error
+        self._enqueue_chunk()
+
+    def _limit_rows(self, rows: Iterable[Row]) -> Iterator[Row]:
+        for row in rows:
+            yield row
+            self._rows_left -= 1
+            if not self._rows_left:
+                raise _RowLimitReached
+
+    def _tables_of(self, statements: StatementRunner) -> TableSet:
+        """Return the tables that the query reads. Raises NotCapable if the leader must run it."""
+        touched = statements.table_access()
+        if touched.needs_leader and not self._ignores_version:
+            raise NotCapable
+        return touched.read_tables
+
+    def _restart(self) -> None:
+        """Discard all output so far. The client must not have received any of it."""
+        self._queue.clear()
+        self._memory.release_all()
+        self._put_bytes, self._put_files = self._taken_bytes, self._taken_files
+        self._columns, self._error = [], None
+        self._pending_rows.clear()
+        self._tables = None
+        self._chunk_bytes = FIRST_CHUNK_BYTES
+        self._rows_left = self._request.max_rows
+        self._produced_bytes = self._file_bytes = 0
+        self._last_flush_s = -math.inf
+
+    def _is_late(self) -> bool:
+        """Flush waiting rows and return whether to stop. SQLite calls this every few ms."""
+        now_s = self._now_s()
+        if self._closed:
+            return True
+        if self._pending_rows and now_s - self._last_flush_s > MAX_CHUNK_DELAY_S:
+            if self._fits_in_memory(
+                sum(map(len, self._pending_rows))
+            ):  # otherwise the client has a backlog
+                self._flush_chunk(now_s)
+        elif self._produced_bytes and self._flow is not None and not self._flow.has_sent_rows:
+            self._notify_consumer()  # the rows had to wait for the query's snapshot to be committed
+        return self._cpu_deadline.is_expired()
+
+    def _flush_chunk(self, now_s: float) -> None:
+        """Make the pending rows available to the client while the query continues."""
+        self._enqueue_chunk()
+        self._last_flush_s = now_s
+        if not self._request.timeout_ms:
+            self._cpu_deadline.start()  # the query makes progress, so its time limit restarts
+        self._notify_consumer()
+
+    def _enqueue_chunk(self) -> None:
+        """Join the pending rows into a chunk and queue it, in memory or in the spool file."""
+        if self._closed:
+            raise ReadInterrupted
+        rows = self._pending_rows
+        if not rows:
+            return
+        data = b"".join((_ARRAY.pack(_ARRAY_32, len(rows)), *rows))
+        rows.clear()
+        size_bytes = len(data)
+        self._produced_bytes += size_bytes
+        if self._fits_in_memory(size_bytes):
+            if self._memory.try_reserve(size_bytes):
+                self._put_bytes += size_bytes
+                self._queue.append((data, size_bytes))
+                return
+            self._max_chunk_bytes = self._chunk_bytes = FIRST_CHUNK_BYTES
+        if self._put_files == self._taken_files:
+            self._spool.restart()
+            self._file_bytes = 0
+        if self._file_bytes > MAX_SPOOL_BYTES:
+            raise request_error(
+                SQLITE_TOOBIG,
+                "the result is too large for a client that takes it so slowly: ask for fewer rows",
+            )
+        self._spool.append(data)
+        self._put_files += 1
+        self._queue.append((self._file_bytes, size_bytes))
+        self._file_bytes += size_bytes
+
+    def _fits_in_memory(self, size_bytes: int) -> bool:
+        """Return whether a chunk may stay in memory. It may not while spooled chunks are unsent."""
+        held_bytes = self._put_bytes - self._taken_bytes
+        return self._put_files == self._taken_files and held_bytes + size_bytes <= MAX_BUFFER_BYTES
+
+    def _notify_consumer(self) -> None:
+        flow = self._flow
+        if flow is None or not flow.try_start_sending():
+            return
+        flow.notify(self._progress.set)
+        if self._produced_bytes < BACKPRESSURE_AFTER_BYTES:
+            return
+        # Read-ahead grows with the number of chunks that the client has consumed.
+        pause_s = FIRST_PAUSE_S
+        while (
+            len(self._queue) > min(self._taken, MAX_READ_AHEAD_CHUNKS) and self._pauses_s_left > 0
+        ):
+            if self._closed or flow.should_yield:
+                return
+            time_slices.release_slice()
+            self._pause(pause_s)
+            self._pauses_s_left -= pause_s
+            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+
+    # --- on the event loop ------------------------------------------------------------------
+    async def start(self, query: Coroutine[Any, Any, int]) -> None:
+        """Start ``query``, and wait until its first rows may be sent or it has ended.
+
+        ``query`` is a coroutine that calls ``run_query`` on a reader thread and returns the log
+        index that it read. Its exceptions propagate.
+        """
+        with charged_to(self.tenant):
+            self._query = asyncio.ensure_future(query)
+        self._query.add_done_callback(self._ended)
+        await self._progress.wait()
+        flow = self._flow
+        if flow is not None and flow.has_sent_rows:
+            self.version = 2 * flow.last_write_index
+            return
+        try:
+            self.version = 2 * self._query.result()
+        except ReadOvertaken:
+            self._restart()
+            self._error = QUERY_STARVED_ERROR
+
+    def set_leader_response(self, response: pb.QueryResponse) -> None:
+        """Use the leader's response to the forwarded query as the result of this stream."""
+        self._leader_response = response
+
+    async def start_ignoring_version(self, query: Coroutine[Any, Any, int]) -> None:
+        """Like ``start``, but run the query even if another SQLite version filled its indexes."""
+        self._ignores_version = True
+        self._progress.clear()
+        await self.start(query)
+
+    def _ended(self, query: asyncio.Future[int]) -> None:
+        if not query.cancelled():
+            query.exception()  # mark it as retrieved; the consumer raises it, if there is one
+        self._progress.set()
+
+    async def responses(self) -> AsyncIterator[pb.QueryResponse]:
+        """Yield the query's response messages in order, as its rows become available."""
+        if self._leader_response is not None:
+            yield self._leader_response
+            return
+        message = pb.QueryResponse(
+            version=self.version,
+            columns=values.encode_columns(self._columns),
+            tables=values.encode_tables(self._tables),
+        )
+        is_first, size_bytes = True, 0
+        async for packed in self._chunks():
+            if self._request.packs_rows:
+                message.packed_rows = packed
+                del packed  # the message has a copy, and the client may be slow
+                yield message
+                await self._streams.next_iteration(self.tenant.name, _PACKED_MESSAGE_S)
+                message, is_first = pb.QueryResponse(), False
+                continue
+            for row in msgpack.unpackb(packed):
+                size_bytes += values.encode_row_into(message.rows.add(), row)
+                if size_bytes > MAX_MESSAGE_BYTES or len(message.rows) == MAX_MESSAGE_ROWS:
+                    yield message
+                    await self._streams.next_iteration(self.tenant.name, _ROWS_MESSAGE_S)
+                    message, is_first, size_bytes = pb.QueryResponse(), False, 0
+            if message.rows:
+                yield message
+                message, is_first, size_bytes = pb.QueryResponse(), False, 0
+        error = self._error or self._interrupted()
+        if error is not None:
+            message.error.CopyFrom(values.encode_error(error))
+        if is_first or error is not None:
+            yield message
+
+    async def _chunks(self) -> AsyncIterator[bytes]:
+        query, ended = self._query, False
+        while not ended:
+            self._progress.clear()
+            # Read before the queue is drained for the last time.
+            ended = query is None or query.done()
+            while self._queue:
+                data_or_offset, size_bytes = self._queue.popleft()
+                self._taken += 1
+                if isinstance(data_or_offset, bytes):
+                    self._taken_bytes += size_bytes
+                    yield data_or_offset
+                    self._memory.release(size_bytes)
+                else:
+                    yield await self._unspool(data_or_offset, size_bytes)
+                    self._release_unspooled()
+            if not ended:
+                await self._progress.wait()
+
+    async def _unspool(self, offset: int, size_bytes: int) -> bytes:
+        """Read a chunk back from the spool file. A large chunk first waits for free memory."""
+        if size_bytes > _LARGE_CHUNK_BYTES:
+            await self._unspooled.acquire(self.tenant, size_bytes)
+            self._unspooled_bytes = size_bytes
+        data = await self._spool.read(offset, size_bytes)
+        self._taken_files += 1
+        return data
+
+    def _release_unspooled(self) -> None:
+        size_bytes, self._unspooled_bytes = self._unspooled_bytes, 0
+        if size_bytes:
+            self._unspooled.release(self.tenant, size_bytes)
+
+    def _interrupted(self) -> StatementError | None:
+        """Return the error if the query was aborted after sending rows.
+
+        Other failures are raised.
+        """
+        if self._query is not None and self._flow is not None and self._flow.has_sent_rows:
+            try:
+                self._query.result()
+            except ReadOvertaken:
+                return STREAM_ABORTED_ERROR
+        return None
+
+    def close(self) -> None:
+        """Release the stream's memory, file and ticket.
+
+        A query that is still running stops soon.
+        """
+        self._closed = True
+        if self._query is not None:
+            self._query.cancel()
+        self._queue.clear()
+        self._spool.close()
+        self._memory.close()
+        self._release_unspooled()
+        self._ticket.close()

@@ -1,0 +1,114 @@
+"""Queries whose result fits into one response message, without the overhead of a stream."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgpack
+
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql import values
+from dqlite_py.sql.limits import CpuDeadline
+from dqlite_py.sql.machine import request_error
+from dqlite_py.sqlite.user.statements import (
+    SQLITE_INTERRUPT,
+    SQLITE_MISUSE,
+    SQLITE_TOOBIG,
+    StatementError,
+    StatementRunner,
+)
+
+MAX_SHORT_RESULT_BYTES: Final = 64 << 10
+MAX_SHORT_CPU_S: Final = 0.01
+MAX_BATCH_RESULT_BYTES: Final = 4 << 20  # total for the queries of one request
+NEEDS_LEADER_ERROR: Final = request_error(
+    SQLITE_MISUSE, "another server has filled an index with another SQLite: ask this query alone"
+)
+
+
+def run_short_query(
+    session: object, request: pb.QueryRequest, version: int, tenant: str
+) -> tuple[pb.QueryResponse, bool]:
+    """(reader) Run a query, and return its response and whether it finished within the time limit.
+
+    The response is marked ``unfinished`` if the query is too slow, too large, or must run on the
+    leader; the client then requests a stream. A query can finish late, because SQLite cannot always
+    be interrupted, for example during count(*).
+    """
+    cpu_deadline = CpuDeadline(0, MAX_SHORT_CPU_S, tenant=tenant)
+    cpu_deadline.start()
+    response = run_buffered_query(
+        session, request, version, cpu_deadline.is_expired, MAX_SHORT_RESULT_BYTES, cpu_deadline
+    )
+    if response is None or response.error.code in {SQLITE_INTERRUPT, SQLITE_TOOBIG}:
+        return pb.QueryResponse(unfinished=True), False
+    return response, not cpu_deadline.is_expired()
+
+
+def run_query_batch(
+    session: object, request: pb.QueryRequest, version: int, tenant: str, limit_s: float
+) -> tuple[pb.QueryResponse, bool]:
+    """(reader) Run all queries of a request on the same snapshot, and return one combined response.
+
+    The second value is always False: a batch never qualifies for running inline.
+    """
+    cpu_deadline, left_bytes = (
+        CpuDeadline(request.timeout_ms, limit_s, tenant=tenant),
+        MAX_BATCH_RESULT_BYTES,
+    )
+    cpu_deadline.start()
+    responses = []
+    for statement in (request.statement, *request.more):
+        single = pb.QueryRequest(
+            statement=statement, connection=request.connection, packs_rows=request.packs_rows
+        )
+        response = run_buffered_query(
+            session, single, version, cpu_deadline.is_expired, left_bytes, cpu_deadline
+        )
+        if response is None:
+            response = pb.QueryResponse(error=values.encode_error(NEEDS_LEADER_ERROR))
+        responses.append(response)
+        left_bytes -= response.ByteSize()
+    responses[0].more.extend(responses[1:])
+    return responses[0], False
+
+
+def run_buffered_query(
+    session: object,
+    request: pb.QueryRequest,
+    version: int,
+    is_late: Callable[[], bool],
+    max_bytes: int,
+    deadline: CpuDeadline | None = None,
+) -> pb.QueryResponse | None:
+    """(reader) Run a query and return its complete response, or None if the leader must run it.
+
+    ``version`` is the database's version, sampled before the snapshot, for PRAGMA data_version.
+    """
+    statements = StatementRunner(
+        session,
+        is_late=is_late,
+        deadline=deadline,
+        max_result_bytes=max_bytes,
+        state=values.decode_connection_state(request.connection, version),
+    )
+    statement = request.statement
+    try:
+        result = statements.run(statement.sql, values.decode_parameters(statement))
+    except StatementError as error:
+        return pb.QueryResponse(error=values.encode_error(error))
+    touched = statements.table_access()
+    if touched.needs_leader:
+        return None
+    rows = result.rows[: request.max_rows or None]
+    response = pb.QueryResponse(
+        columns=values.encode_columns(result.columns),
+        tables=values.encode_tables(touched.read_tables),
+    )
+    if request.packs_rows:
+        response.packed_rows = msgpack.packb(rows)
+    else:
+        for row in rows:
+            values.encode_row_into(response.rows.add(), row)
+    return response

@@ -1,0 +1,1 @@
+"""Execution of users' SQL: authorization, limits, per-connection state, change log, restore."""

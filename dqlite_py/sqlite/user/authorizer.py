@@ -1,0 +1,399 @@
+"""The authorizer for users' statements, and rewrites of statements that assume a local file.
+
+SQLite calls the authorizer while it compiles a statement. ``Authorizer`` denies anything that would
+affect only this member (files, temporary tables, connection settings) or take control of the
+transaction.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any, Final
+
+import apsw
+
+from dqlite_py import sqltext
+from dqlite_py.sqlite.user import django_functions
+from dqlite_py.sqlite.user.change_log import RETENTION_QUERY, ChangeLog
+from dqlite_py.sqlite.user.connection_limits import ConnectionLimits
+from dqlite_py.sqlite.user.connection_state import (
+    BOOLEAN_PRAGMAS,
+    DATA_VERSION_TABLE,
+    ConnectionStateEmulator,
+)
+from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES
+from dqlite_py.sqlite.user.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
+from dqlite_py.sqlite.user.nesting import MAX_NESTED_WRITES
+from dqlite_py.sqlite.user.reindex import SchemaCache
+from dqlite_py.sqlite.user.schema_identity import SchemaIdentity
+from dqlite_py.sqlite.user.table_access import MAX_CACHED_STATEMENTS, TableAccess
+
+_MAX_CACHED_SQL_BYTES: Final = 16_384  # apsw does not cache longer statements
+# Marks users' statements in apsw's cache; see ``Authorizer``.
+USER_STATEMENT_FLAG = apsw.SQLITE_PREPARE_PERSISTENT
+SERVER_TABLE_PREFIX = "_dqlite_"
+SQLITE_TABLE_PREFIX = "sqlite_"
+MAX_STATEMENT_BYTES = 4 << 20
+
+_ALLOWED_MODULES = frozenset(
+    ("fts3", "fts4", "fts5", "fts5vocab", "fts4aux", "rtree", "rtree_i32", "geopoly")
+)
+_DENIED_FUNCTIONS = frozenset(("load_extension", "fts3_tokenizer"))
+_WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
+_TEMPORARY = frozenset(
+    (
+        apsw.SQLITE_CREATE_TEMP_INDEX,
+        apsw.SQLITE_CREATE_TEMP_TABLE,
+        apsw.SQLITE_CREATE_TEMP_TRIGGER,
+        apsw.SQLITE_CREATE_TEMP_VIEW,
+    )
+)
+_QUERY_PRAGMAS = (  # pragmas whose argument only selects what they report
+    "foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo",
+    "integrity_check", "quick_check", "table_info", "table_list", "table_xinfo",
+)  # fmt: skip
+_CONNECTION_PRAGMAS = ("foreign_keys", *BOOLEAN_PRAGMAS)
+_WRITE_PRAGMAS = (  # pragmas that change the database itself, or last for a transaction
+    "application_id", "defer_foreign_keys", "incremental_vacuum", "optimize", "user_version",
+)  # fmt: skip
+_JOURNAL_MODE_WAL = ("journal_mode", "wal")  # many programs set this, and it is always the case
+_ON: Final = frozenset(("1", "on", "true", "yes"))
+_ONE_REQUEST: Final = "a request is a transaction, over HTTP with `transaction` in its URL"
+NO_SAVEPOINTS_MESSAGE: Final = "savepoints need an interactive transaction"
+_ATTACH: Final = (
+    "ATTACH is not there, a statement sees one database: open a connection to each, or copy them "
+    "by backup() into files of sqlite3, which attaches them"
+)
+_TEMPORARIES: Final = (
+    "temporary tables, views, triggers and indexes are not there, any server may run the next "
+    "statement: use WITH, or a table that you drop"
+)
+
+
+# Unlike sqltext.BLANKS, this excludes an unterminated comment.
+_GAP: Final = r"(?>[\s\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"
+_NAME: Final = r"""["'`\[]?({})["'`\]]?"""
+_PRAGMA: Final = re.compile(
+    rf"{_GAP}pragma\b{_GAP}(?:{_NAME.format('?:main')}{_GAP}\.{_GAP})?"
+    rf"{_NAME.format('[a-z_]++')}{_GAP}([=(][^;]*+)?(?>{_GAP};)*+{_GAP}(?:--[^\n]*)?",
+    re.IGNORECASE | re.DOTALL,
+)
+_VACUUM: Final = sqltext.statement_pattern(r"vacuum(?:\s+main)?[\s;]*")
+# Tuning pragmas have no effect, because the operator tunes the server. As in SQLite, those in the
+# first set return the current value, and those in the second return nothing.
+_REPORTING_PRAGMAS: Final = frozenset(
+    (
+        "analysis_limit", "busy_timeout", "hard_heap_limit", "journal_mode", "locking_mode",
+        "journal_size_limit", "max_page_count", "secure_delete", "soft_heap_limit", "threads",
+        "mmap_size", "wal_autocheckpoint",
+    )
+)  # fmt: skip
+_IGNORED_PRAGMAS: Final = frozenset(
+    (
+        "auto_vacuum", "automatic_index", "cache_size", "cache_spill", "cell_size_check",
+        "checkpoint_fullfsync", "default_cache_size", "encoding", "fullfsync", "page_size",
+        "read_uncommitted", "synchronous", "temp_store",
+    )
+)  # fmt: skip
+_WITHOUT_EFFECT: Final = "PRAGMA accepted_without_effect"  # SQLite ignores unknown pragmas
+_PRAGMA_SUBSTITUTES: Final = {
+    # SQLite would reveal the path of the file on this member.
+    "database_list": "SELECT 0 AS seq, 'main' AS name, '' AS file",
+    "table_list": f"SELECT * FROM pragma_table_list WHERE name NOT GLOB '{SERVER_TABLE_PREFIX}*'",  # noqa: S608
+    "change_log": RETENTION_QUERY,
+    "data_version": f"SELECT data_version FROM {DATA_VERSION_TABLE}",  # noqa: S608
+    "shrink_memory": _WITHOUT_EFFECT,
+    # The result for a database without a WAL, because the server runs its own checkpoints.
+    "wal_checkpoint": "SELECT 0 AS busy, -1 AS log, -1 AS checkpointed",
+}
+
+
+def rewrite_for_replication(sql: str) -> str:
+    """Rewrite VACUUM, file-related pragmas and schema queries for a replicated database.
+
+    Other statements are returned unchanged.
+    """
+    if _VACUUM.fullmatch(sql):
+        return "PRAGMA incremental_vacuum"  # it works in a transaction, and writes fewer pages
+    match = _PRAGMA.fullmatch(sql)
+    if match is None:
+        return hide_server_tables(sql)
+    name = match[1].lower()
+    if match[2] and name != "wal_checkpoint":
+        if name in _REPORTING_PRAGMAS:
+            return f"PRAGMA {name}"
+        return _WITHOUT_EFFECT if name in _IGNORED_PRAGMAS else sql
+    return _PRAGMA_SUBSTITUTES.get(name, sql)
+
+
+def hide_server_tables(sql: str) -> str:
+    """Rewrite a query on the schema so that it omits the server's tables. Other SQL is unchanged.
+
+    Libraries process every table that they find in the schema. A CTE replaces the schema table, and
+    it can provide the rowid only as a column that ``*`` would include. A query that uses both is
+    therefore not rewritten. The rewrite only inserts text near the start, so offsets shift by a
+    constant.
+    """
+    if "_" not in sql:
+        return sql
+    lowered = sql.lower()  # a regular expression would take 300 times as long, holding the GIL
+    if not any(name in lowered for name in _SCHEMAS):
+        return sql
+    tokens = [(one.start(), one.group().strip('"`[]').lower()) for one in sqltext.tokens(sql)]
+    words = [word for _, word in tokens]
+    called = {word for word, following in pairwise(words) if following == "("}
+    referenced = {word for word in words if word in _SCHEMAS} - called  # a CTE takes no arguments
+    rowids = _ROWIDS.intersection(words)
+    columns = ", ".join((*sorted(rowids), "*"))
+    if not referenced or words[0] not in {"select", "with"} or (rowids and "*" in words):
+        return sql
+    text = list(sql)
+    for (start, word), following in zip(tokens, words[2:], strict=False):
+        if word == "main" and following in referenced:
+            end = sql.index(".", start) + 1
+            text[start:end] = " " * (end - start)
+    ctes = ", ".join(
+        f"{name} AS (SELECT {columns} FROM main.{name} "  # noqa: S608 - only constant names
+        f"WHERE {_SCHEMAS[name]} NOT GLOB '{SERVER_TABLE_PREFIX}*')"
+        for name in sorted(referenced)
+    )
+    if words[0] == "select":
+        return f"WITH {ctes} {''.join(text)}"
+    start, word = tokens[1]
+    after = start + len(word) if word == "recursive" else tokens[0][0] + len("with")
+    return f"{''.join(text[:after])} {ctes}, {''.join(text[after:])}"
+
+
+_SCHEMAS: Final = {  # schema tables, and their column with the table name
+    "sqlite_master": "tbl_name",
+    "sqlite_schema": "tbl_name",
+    "pragma_table_list": "name",
+}
+_ROWIDS: Final = frozenset(("rowid", "_rowid_", "oid"))
+
+
+class Authorizer:
+    """The SQLite authorizer of one connection, with its limits, emulated state and caches.
+
+    It allows everything while ``enabled`` is false. Setting an authorizer makes SQLite recompile
+    all statements, so each connection keeps one for its lifetime, and disables it for the server's
+    own statements.
+
+    SQLite does not call the authorizer for a cached statement, so users' statements are cached
+    separately, by USER_STATEMENT_FLAG.
+    """
+
+    __slots__ = (
+        "_access_cache",
+        "_internal_calls",
+        "_log",
+        "_parameters",
+        "_schema",
+        "_writes",
+        "allows_savepoints",
+        "call_count",
+        "denial_reason",
+        "enabled",
+        "inline_limits",
+        "limits",
+        "schema_token",
+        "should_stop",
+        "sql",
+        "state",
+        "table_access",
+    )
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._internal_calls = 0  # authorizer calls for the server's statements
+        # Call this only while ``enabled`` is false.
+        self.schema_token = SchemaIdentity(connection, lambda: self._internal_calls).token
+        self._access_cache: dict[
+            str, TableAccess
+        ] = {}  # by statement text, most recently used last
+        self.table_access = TableAccess()  # of the running or the last statement
+        self._schema = SchemaCache(self.schema_token)
+        self._parameters: Any = ()
+        self._writes = 0  # write operations seen while compiling the statement
+        self._log: ChangeLog | None = None
+        self.state = ConnectionStateEmulator(connection)
+        self.limits = ConnectionLimits(connection, self)
+        self.enabled = False
+        self.call_count = 0  # authorizer calls for users' statements
+        self.allows_savepoints = False  # whether users may create and release savepoints
+        self.inline_limits: InlineLimits | None = None  # set on the event loop's connection
+        self.denial_reason = ""  # why the last statement was denied
+        self.sql = ""  # of the running or the last statement
+        self.should_stop: Callable[[], bool] = bool  # whether the statement must end
+
+    def begin(self, text: str, parameters: Any) -> None:
+        """Enable authorization for a user's statement, which may already be compiled and cached."""
+        cache, self._writes = self._access_cache, 0
+        self.table_access = cache.pop(text) if text in cache else TableAccess()
+        if len(text) <= _MAX_CACHED_SQL_BYTES:  # SQLite compiles longer ones every time
+            cache[text] = self.table_access
+        if len(cache) > MAX_CACHED_STATEMENTS:
+            del cache[next(iter(cache))]
+        self.enabled, self.denial_reason, self.sql, self._parameters = True, "", text, parameters
+
+    def end(self) -> None:
+        """Disable authorization after a user's statement has ended."""
+        self.enabled, self.should_stop = False, bool
+        self.state.clear_seeded_changes()
+
+    def final_table_access(self, connection: apsw.Connection) -> TableAccess:
+        """Return the tables that the current statement uses. It must have started running."""
+        touched = self.table_access
+        if not touched.is_final:
+            was_enabled, self.enabled = self.enabled, False
+            try:
+                schema, parameters = self._schema, self._parameters
+                schema.refresh(connection)
+                touched.finalize(has_virtual_tables=schema.has_virtual_tables)
+                touched.needs_leader = schema.needs_leader(connection, self.sql, parameters)
+            finally:
+                self.enabled = was_enabled
+        return touched
+
+    def refresh_schema(self, connection: apsw.Connection) -> None:
+        """Update the cached analysis to the schema that the connection's transaction sees."""
+        was_enabled, self.enabled = self.enabled, False
+        try:
+            self.limits.refresh_schema(self._schema.refresh(connection))
+        finally:
+            self.enabled = was_enabled
+
+    def reset_write_count(self) -> None:
+        """Reset the count of write operations, because the statement may be compiled again."""
+        self._writes = 0
+
+    def seed_changes_for_triggers(self) -> None:
+        """Before a write, make changes() return the client's value inside triggers that call it."""
+        if self._schema.may_call_changes:
+            was_enabled, self.enabled = self.enabled, False
+            try:
+                self.state.seed_changes()
+            finally:
+                self.enabled = was_enabled
+
+    @classmethod
+    def for_connection(cls, connection: apsw.Connection) -> Authorizer:
+        """Return the authorizer of ``connection``, installing it and the SQL functions on first
+        use.
+        """
+        authorizer = connection.authorizer
+        if not isinstance(authorizer, Authorizer):
+            authorizer = cls(connection)
+            connection.authorizer = authorizer
+            django_functions.register_functions(connection, authorizer)
+            connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
+            connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, MAX_STATEMENT_BYTES)
+        return authorizer
+
+    @property
+    def has_virtual_tables(self) -> bool:
+        """Whether the schema had virtual tables when it was last refreshed."""
+        return self._schema.has_virtual_tables
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether the connection runs statements on the event loop, so large values are refused."""
+        return self.inline_limits is not None
+
+    def begin_change_log(self, connection: apsw.Connection) -> ChangeLog | None:
+        """Start the change log for a new request and return it, or None if it is disabled."""
+        if self._log is None:
+            self._log = ChangeLog(connection, self.state.internal_statements, self.schema_token)
+        return self._log if self._log.begin() else None
+
+    def __call__(
+        self,
+        operation: int,
+        first: str | None,
+        second: str | None,
+        database: str | None,
+        source: str | None,
+    ) -> int:
+        """Return SQLITE_OK or SQLITE_DENY. See sqlite3_set_authorizer for the arguments."""
+        if not self.enabled:
+            self._internal_calls += 1
+            return apsw.SQLITE_OK
+        self.call_count += 1
+        refusal = self._denial(operation, first or "", second or "", database)
+        if refusal:
+            self.denial_reason = refusal
+            return apsw.SQLITE_DENY
+        self.table_access.record(operation, first or "", second or "", source)
+        return apsw.SQLITE_OK
+
+    def _denial(self, operation: int, first: str, second: str, database: str | None) -> str:
+        """Return why the operation is denied, or an empty string if it is allowed."""
+        if operation in (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX):
+            return ""  # these may apply to all tables, including the server's
+        # SQLite does not pass the new name of a renamed table.
+        renames = operation == apsw.SQLITE_ALTER_TABLE and SERVER_TABLE_PREFIX in self.sql.lower()
+        if (
+            renames
+            or first.lower().startswith(SERVER_TABLE_PREFIX)
+            or second.lower().startswith(SERVER_TABLE_PREFIX)
+        ):
+            return f"tables whose names begin with {SERVER_TABLE_PREFIX} are the server's"
+        if operation == apsw.SQLITE_READ or operation == apsw.SQLITE_SELECT:
+            return ""
+        if operation in _WRITES:
+            self._writes += 1
+            if self._writes > MAX_NESTED_WRITES:
+                return "the statement involves too many triggers and foreign key actions"
+        if operation == apsw.SQLITE_FUNCTION:
+            return f"{second}() is not available" if second.lower() in _DENIED_FUNCTIONS else ""
+        if operation == apsw.SQLITE_PRAGMA:
+            name, argument = first.lower(), second.lower()
+            if self.inline_limits is not None and name in NON_INLINE_PRAGMAS:
+                return "this pragma must run on a thread"
+            if name == "foreign_keys" and (argument in _ON) == self.state.enforces_foreign_keys:
+                return ""
+            return _pragma_denial(name, argument)
+        if operation == apsw.SQLITE_TRANSACTION:
+            return f"{first} is not a statement here: {_ONE_REQUEST}"
+        if operation == apsw.SQLITE_SAVEPOINT:
+            return "" if self.allows_savepoints else NO_SAVEPOINTS_MESSAGE
+        if operation in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
+            return _ATTACH
+        if operation == apsw.SQLITE_UPDATE and first == "sqlite_temp_master":
+            return ""  # ALTER TABLE checks it for views and triggers; users cannot write to it
+        if operation in _TEMPORARY or database == "temp":
+            return _TEMPORARIES
+        if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _ALLOWED_MODULES:
+            return f"virtual tables of module {second} are not replicated"
+        return ""
+
+
+def schema_token(connection: object) -> int:
+    """Return a number that identifies the schema that a session sees; see ``schema_identity``."""
+    assert isinstance(connection, apsw.Connection)
+    return Authorizer.for_connection(connection).schema_token()
+
+
+def _pragma_denial(name: str, argument: str) -> str:
+    if name == "database_list":  # as a statement, ``rewrite_for_replication`` has replaced it
+        return "where the database lies is not for users; its schema is main"
+    if name == "change_log":  # when it only reads, it was replaced too
+        return "PRAGMA change_log = ... is a request of its own, outside of a transaction"
+    if (
+        not argument
+        or name in _QUERY_PRAGMAS
+        or name in _WRITE_PRAGMAS
+        or (name, argument) == _JOURNAL_MODE_WAL
+    ):
+        return ""
+    if name in _CONNECTION_PRAGMAS:
+        over_http = (
+            f", or add `{name}={argument}` to the HTTP URL"
+            if name == _CONNECTION_PRAGMAS[0]
+            else ""
+        )
+        return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
+    if name == "writable_schema":
+        return f"{name} is set by the server: POST the dump to /db/load, or use `.restore FILE`"
+    return f"PRAGMA {name} is unknown, or set by the server on a replicated database"

@@ -1,0 +1,176 @@
+"""The limits of one user statement: applied to its connection before it runs, lifted afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import apsw
+
+from dqlite_py.sqlite.connections import STATEMENT_CACHE_SIZE
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
+from dqlite_py.sqlite.user import fts_snippets
+from dqlite_py.sqlite.user.bounded_functions import BoundedFunctions
+from dqlite_py.sqlite.user.django_functions import FunctionContext
+from dqlite_py.sqlite.user.function_costs import (
+    DEFAULT_LIMITS,
+    MAX_PATTERN_BYTES,
+    MAX_VALUE_BYTES,
+    CostlyCalls,
+    SchemaCosts,
+    longest_literal_bytes,
+    schema_objects,
+    schema_text_bytes,
+    value_size_bytes,
+)
+from dqlite_py.sqlite.user.nesting import SchemaDepthAnalyzer
+from dqlite_py.sqlite.user.table_access import TableAccess
+
+_LENGTH: Final = apsw.SQLITE_LIMIT_LENGTH
+_PATTERN_LENGTH: Final = apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH
+_MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20  # per connection
+# Measuring the cached programs is slow, so it is done only when they may have grown by this much.
+_MAX_UNMEASURED_BYTES: Final = 512 << 10
+_COMPILATION_BYTES: Final = 8 << 10  # the assumed minimum, because other threads also free memory
+
+
+class ConnectionLimits:
+    """Applies the resource limits of user statements to one connection, one statement at a time."""
+
+    def __init__(self, connection: apsw.Connection, caller: FunctionContext) -> None:
+        self._connection = connection
+        self.functions = BoundedFunctions(connection, caller)
+        self._has_snippet_check = False
+        self._schema = SchemaCosts(())
+        self._schema_token: int | None = None  # ``_schema`` is rebuilt when it changes
+        self._schema_text_bytes = 0
+        self._depth = SchemaDepthAnalyzer()
+        self.too_deep_objects: frozenset[str] = frozenset()  # tables and views; see ``nesting``
+        self._unmeasured_bytes = 0
+        self._is_restricted = False
+        self.supervised: SupervisedStatement | None = None
+        self.statement_limits = DEFAULT_LIMITS  # of the running or the last statement
+
+    def refresh_schema(self, token: int) -> None:
+        """Analyze the schema if it has changed, and replace the functions that it needs."""
+        if token != self._schema_token:
+            objects = list(schema_objects(self._connection))
+            self._schema = SchemaCosts(objects, self._schema)
+            self.too_deep_objects = self._depth.find_too_deep(objects)
+            self.functions.install(self._schema.replaced_functions)
+            self._schema_text_bytes = schema_text_bytes(self._connection)
+            self._schema_token = token
+
+    def add_snippet_checks(self, sql: str) -> str:
+        """Return ``sql`` with the checks of ``fts_snippets``. Refresh the schema first."""
+        checked = fts_snippets.add_match_checks(sql, self._schema.fts3_fts4_tables)
+        if checked != sql and not self._has_snippet_check:
+            fts_snippets.register_match_check(self._connection)
+            self._has_snippet_check = True
+        return checked
+
+    def begin(
+        self,
+        sql: str,
+        runs: Sequence[Any],
+        touched: TableAccess,
+        deadline: StatementDeadline | None,
+    ) -> bool:
+        """Start supervising a statement, and return whether a cached program may be used for it.
+
+        If the schema has costly calls, a program that was compiled for another schema must not be
+        used. SQLite would recompile it with different views and triggers after the limits were
+        chosen.
+        """
+        if not touched.is_analyzed:
+            touched.costly_calls, touched.is_analyzed = CostlyCalls.find_in(sql), True
+        allowance = DEFAULT_LIMITS
+        if (calls := touched.costly_calls) is not None:
+            for parameters in runs or [()]:
+                allowance = allowance.merge(calls.limits_for(parameters))
+            self.functions.install(allowance.replaced_functions)
+        self.statement_limits = allowance
+        self.supervised = STATEMENT_SUPERVISOR.start(self._connection, deadline)
+        return not self._schema or touched.schema_token == self._schema_token
+
+    def supervise_internal_work(self, deadline: StatementDeadline | None) -> SupervisedStatement:
+        """Supervise the server's own work on an untrusted file, as in a restore, until ``end``."""
+        self.supervised = STATEMENT_SUPERVISOR.start(self._connection, deadline)
+        return self.supervised
+
+    def restrict_for_all_tables(self) -> None:
+        """Lower the length limits for statements that compute any index or generated column."""
+        touched = TableAccess()
+        touched.evaluates_any_table = True
+        self.statement_limits = DEFAULT_LIMITS
+        self.lower_length_limits(touched)
+
+    def lower_length_limits(self, touched: TableAccess) -> None:
+        """Lower the length limits for a statement that is compiled and about to run."""
+        if self._schema:
+            touched.schema_token = self._schema_token
+            self.statement_limits = self._schema.limits_for(
+                self.statement_limits, touched.object_names, any_table=touched.evaluates_any_table
+            )
+        allowance, self._is_restricted = self.statement_limits, True
+        self._connection.limit(_PATTERN_LENGTH, allowance.max_pattern_bytes)
+        if allowance.max_value_bytes != MAX_VALUE_BYTES:
+            self._connection.limit(_LENGTH, allowance.max_value_bytes)
+
+    def largest_constant_bytes(self, sql: str, runs: Sequence[Any], threshold_bytes: int) -> int:
+        """Return the size of the statement's largest literal or parameter.
+
+        Values below ``threshold_bytes`` may be ignored. SQLite does not copy a constant for each
+        column that returns it, so its heap limit does not bound the size of such a row.
+        """
+        size_bytes = self.statement_limits.literal_bytes
+        if 4 * len(sql) > threshold_bytes:
+            size_bytes = max(size_bytes, longest_literal_bytes(sql))
+        for parameters in runs:
+            for value in parameters.values() if isinstance(parameters, Mapping) else parameters:
+                if isinstance(value, str | bytes) and 4 * len(value) > threshold_bytes:
+                    size_bytes = max(size_bytes, value_size_bytes(value))
+        return size_bytes
+
+    def end(self) -> None:
+        """Stop supervising the statement and restore the default limits. Idempotent."""
+        if self.supervised is not None:
+            STATEMENT_SUPERVISOR.finish(self.supervised)
+            self.supervised = None
+        self.restore_length_limits()
+        self.functions.end_statement()
+
+    def restore_length_limits(self) -> None:
+        """Restore the connection's ordinary length limits."""
+        if self._is_restricted:
+            self._is_restricted = False
+            self._connection.limit(_PATTERN_LENGTH, MAX_PATTERN_BYTES)
+            self._connection.limit(_LENGTH, MAX_VALUE_BYTES)
+
+    def trim_caches(self, compiled_since_bytes: int | None) -> None:
+        """Limit the memory that the connection's caches retain after a statement.
+
+        ``compiled_since_bytes`` is the heap size before the statement, or None if the statement was
+        not compiled.
+        """
+        if compiled_since_bytes is not None:
+            grown_bytes = apsw.memory_used() - compiled_since_bytes
+            self._unmeasured_bytes += max(_COMPILATION_BYTES, grown_bytes)
+            if self._unmeasured_bytes > _MAX_UNMEASURED_BYTES:
+                self._unmeasured_bytes = 0
+                used_bytes = self._connection.status(apsw.SQLITE_DBSTATUS_STMT_USED)[0]
+                if used_bytes > _MAX_CACHED_PROGRAM_BYTES:
+                    STATEMENT_SUPERVISOR.retry_on_oom(self._evict_programs)
+        if STATEMENT_SUPERVISOR.is_under_memory_pressure:
+            self._connection.release_memory()
+
+    def _evict_programs(self) -> None:
+        """Flush apsw's statement cache by running new statements; apsw has no call for that."""
+        serial = self._connection.cache_stats()["misses"]
+        for number in range(STATEMENT_CACHE_SIZE):
+            self._connection.execute(f"SELECT {serial}, {number} LIMIT 0")
+
+    def schema_bytes(self) -> int:
+        """Return the size of the parsed schema, or of its SQL text if that is larger."""
+        parsed_bytes = self._connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)[0]
+        return max(parsed_bytes, self._schema_text_bytes)

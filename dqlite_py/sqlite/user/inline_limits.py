@@ -1,0 +1,105 @@
+"""Time and size limits for SQL that runs inline on the event loop.
+
+A statement that these limits refuse runs on a thread instead, so they never change a result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NoReturn, Protocol
+
+import apsw
+
+from dqlite_py.sqlite.user import bounded_functions
+from dqlite_py.sqlite.user.connection_state import (
+    DATA_VERSION_TABLE,
+    ConnectionState,
+    ConnectionStateEmulator,
+)
+
+PROGRESS_CHECK_STEPS: Final = 1000  # SQLite VM steps between two checks of the clock
+MAX_PROGRESS_CHECKS: Final = 11  # half a millisecond, unless a step is slow
+# Reading or processing one value is a single step however long it takes, so values must be small.
+MAX_INLINE_VALUE_BYTES: Final = 64 << 10
+MAX_INLINE_PATTERN_BYTES: Final = 64
+INLINE_FETCH_VALUES: Final = 128  # fetched before the size of the result is checked
+MAX_INLINE_RESULT_BYTES: Final = 1 << 20  # measured as Python objects
+_MAX_PROGRAM_STEPS: Final = 4000
+_MAX_WATCHDOG_CHECKS: Final = 2  # the first check can come right after the statement has begun
+_REFUSED_FUNCTIONS: Final = ("json_patch", "jsonb_patch")
+# One step of a full-text or geometric query can take any time.
+_ALLOWED_MODULES: Final = (DATA_VERSION_TABLE, "json_each", "json_tree")
+# These would return different results without views and modules, or with replaced functions.
+NON_INLINE_PRAGMAS: Final = frozenset(
+    ("function_list", "integrity_check", "module_list", "quick_check", "table_list")
+)
+
+
+class AuthorizerState(Protocol):
+    """The part of a connection's ``Authorizer`` that the inline limits use."""
+
+    enabled: bool  # true while a user's statement runs
+    state: ConnectionStateEmulator
+
+
+class InlineLimits:
+    """Time and size limits for the connection that runs queries inline on the event loop.
+
+    Once they are installed, the connection permanently refuses large values, views and most virtual
+    tables.
+    """
+
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        authorizer: AuthorizerState,
+        functions: bounded_functions.BoundedFunctions,
+    ) -> None:
+        self._authorizer = authorizer
+        self._progress_checks = self._watchdog_checks = 0
+        self._is_late: Callable[[], bool] = bool
+        self._applied_state: ConnectionState | None = None
+        connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_INLINE_VALUE_BYTES)
+        connection.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, MAX_INLINE_PATTERN_BYTES)
+        connection.limit(apsw.SQLITE_LIMIT_VDBE_OP, _MAX_PROGRAM_STEPS)
+        # A view can be redefined to expand exponentially after its query has proved to be short.
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
+        connection.drop_modules(_ALLOWED_MODULES)
+        functions.install(bounded_functions.FUNCTION_NAMES)
+        for name in _REFUSED_FUNCTIONS:
+            connection.create_scalar_function(
+                name, _refuse, 2, flags=bounded_functions.FUNCTION_FLAGS
+            )
+        connection.set_progress_handler(
+            self._should_interrupt, PROGRESS_CHECK_STEPS, id=InlineLimits
+        )
+
+    def begin(self, state: ConnectionState, is_late: Callable[[], bool]) -> None:
+        """Start a statement with the client's ``state``.
+
+        It is interrupted once ``is_late`` is true.
+        """
+        self._progress_checks, self._watchdog_checks, self._is_late = 0, 0, is_late
+        if state is not self._applied_state:
+            self._authorizer.state.apply(state)
+            self._applied_state = state
+
+    def _should_interrupt(self) -> bool:
+        """Return whether to interrupt the statement. This is SQLite's progress handler."""
+        self._progress_checks += 1
+        return self._authorizer.enabled and (
+            self._progress_checks > MAX_PROGRESS_CHECKS or self._is_late()
+        )
+
+    def is_overdue(self) -> bool:
+        """Count a watchdog check, and return whether the statement has run for a whole period."""
+        self._watchdog_checks += 1
+        return self._watchdog_checks >= _MAX_WATCHDOG_CHECKS
+
+    def page_faults(self) -> int:
+        """Return 0 to the watchdog: an inline statement ends before it can use much memory."""
+        return 0
+
+
+def _refuse(*_values: object) -> NoReturn:
+    raise apsw.SQLError("not on this connection")

@@ -1,0 +1,63 @@
+"""SQLite's integrity check, adapted to schemas that need an unknown collation or function."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+import apsw
+
+from dqlite_py.sqlite.user.authorizer import Authorizer
+from dqlite_py.sqlite.user.function_costs import SchemaCosts, schema_objects
+from dqlite_py.sqltext import quote_identifier
+
+STRUCTURAL_PROBLEM_PREFIX: Final = "*** in database"  # starts SQLite's report of damaged pages
+
+
+def table_problems(connection: Any, table: str) -> list[str] | None:
+    """Return the integrity problems of a table and its indexes, or None if it is uncheckable."""
+    try:
+        return _problems(connection, f"PRAGMA integrity_check({quote_identifier(table)})")
+    except (apsw.SQLError, apsw.TooBigError):
+        return None
+    except apsw.CorruptError as error:
+        if not _is_of_virtual_table(error):
+            raise
+        return [f"{table}: {error}"]
+
+
+def database_problems(connection: Any) -> list[str]:
+    """Return the integrity problems of a database, skipping tables that SQLite cannot check."""
+    if SchemaCosts(schema_objects(connection)).replaced_functions:  # the check computes every index
+        Authorizer.for_connection(connection).refresh_schema(connection)
+    try:
+        return _problems(connection, "PRAGMA integrity_check")
+    except (apsw.SQLError, apsw.CorruptError) as error:
+        if isinstance(error, apsw.CorruptError) and not _is_of_virtual_table(error):
+            raise
+        query = "SELECT name FROM sqlite_schema WHERE type = 'table'"
+        tables = [name for (name,) in connection.execute(query)]
+        return [problem for name in tables for problem in table_problems(connection, name) or ()]
+
+
+def is_structure_sound(connection: Any) -> bool:
+    """Return whether all pages and records are well formed, regardless of their content."""
+    query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage"
+    try:
+        for (table,) in connection.execute(query).fetchall():
+            # The table needs a function that the server lacks.
+            with suppress(apsw.SQLError, apsw.TooBigError):
+                problems = _problems(connection, f"PRAGMA quick_check({quote_identifier(table)})")
+                if any(problem.startswith(STRUCTURAL_PROBLEM_PREFIX) for problem in problems):
+                    return False
+    except (apsw.CorruptError, apsw.NotADBError):
+        return False
+    return True
+
+
+def _is_of_virtual_table(error: apsw.CorruptError) -> bool:
+    return getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT_VTAB
+
+
+def _problems(connection: Any, pragma: str) -> list[str]:
+    return [str(problem) for (problem,) in connection.execute(pragma) if problem != "ok"]

@@ -1,0 +1,442 @@
+"""Conversion of an uploaded SQLite file into pages that can replace a replicated database.
+
+A damaged page in a replicated database stops every member, so the upload is checked thoroughly
+before any of it is replicated. It is then rebuilt with the settings that all replicated databases
+share: their page size, UTF-8 and incremental vacuum. All of this happens in temporary files, and
+any failure fails only the restore, never the server.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import field
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import apsw
+
+from dqlite_py import sqltext
+from dqlite_py.records import dataclass
+from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
+from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
+from dqlite_py.sqlite.user import btrees, reindex
+from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, Authorizer
+from dqlite_py.sqlite.user.btrees import BTree, Connection, SchemaRow
+from dqlite_py.sqlite.user.function_costs import schema_text_bytes
+from dqlite_py.sqlite.user.integrity import table_problems
+from dqlite_py.sqlite.user.parameters import intern_strings
+from dqlite_py.sqlite.user.statements import StatementError
+from dqlite_py.sqltext import quote_identifier
+from dqlite_py.vfs.file_header import DATABASE_HEADER_BYTES, PAGE_SIZES, page_count_from_header
+
+SQLITE_BUSY: Final = apsw.SQLITE_BUSY
+UPLOAD_FILE: Final = "upload"  # the file that the caller provides
+PREPARED_FILE: Final = "prepared"  # the file that ``prepare`` builds from it
+
+# Fields of the database header. Source: SQLite database file format, section 1.3.
+_MAGIC: Final = b"SQLite format 3\0"
+_PAGE_SIZE, _JOURNAL_FORMAT, _CHANGE_COUNTER = slice(16, 18), slice(18, 20), slice(24, 28)
+_SCHEMA_FORMAT, _USER_VERSION, _APPLICATION_ID = slice(44, 48), slice(60, 64), slice(68, 72)
+_COUNT_VALID_FOR: Final = slice(92, 96)
+_WAL, _ROLLBACK_JOURNAL = b"\2\2", b"\1\1"
+
+_PROGRESS_STEPS: Final = 20_000
+_MAX_PROBLEMS: Final = 100  # PRAGMA integrity_check reports no more for one table
+_COPIED_ROWS: Final = 16  # at a time; a stored response has up to 1 MiB
+# PRAGMA integrity_check reports these for rows that violate a constraint, which is not damage.
+_VIOLATIONS: Final = (
+    "NULL value in ", "NUMERIC value in ", "TEXT value in ", "non-",
+    "CHECK constraint failed",
+)  # fmt: skip
+_STRUCTURAL: Final = "*** in database main ***"  # starts SQLite's report of damaged b-trees
+_FTS5_INDEX_TABLES: Final = {
+    "_data": "(id INTEGER PRIMARY KEY, block BLOB)",
+    "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
+}
+_MISSING_FEATURES: Final = ("no such collation sequence", "no such function", "unknown function")
+_SERVER_TABLES: Final = re.compile(
+    rf"{SERVER_TABLE_PREFIX}(?:requests|changes|changes_kept_\d+|sqlite_[\d.]+)"
+)
+_TOO_EXPENSIVE: Final = "checking it took too much time or memory"
+_SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sqlite3"
+_REMOVE: Final = "Drop the affected index or constraint from a copy of the file"
+_SERVER_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
+    WHERE tbl_name GLOB '{SERVER_TABLE_PREFIX}*'
+    AND tbl_name NOT GLOB '{reindex.VERSION_STAMP_PREFIX}*' AND sql NOT NULL ORDER BY type <> 'table'"""  # noqa: S608
+
+
+def restore_error(code: int, reason: str, remedy: str = "") -> StatementError:
+    """Return the error for a restore that failed without changing the database."""
+    message = f"cannot restore the file: {reason}. The database is unchanged"
+    if remedy:
+        message += f". {remedy}"
+    return StatementError(code=code, message=message, statement=0, offset=-1)
+
+
+def _damaged(detail: str) -> StatementError:
+    detail = " ".join(detail.removeprefix(_STRUCTURAL).split("\n", 2)[:2]).strip()
+    return restore_error(apsw.SQLITE_CORRUPT, f"it is damaged ({detail})", _SALVAGE)
+
+
+@contextmanager
+def as_restore_errors() -> Iterator[None]:
+    """Convert any failure while working on a restore's temporary files into a StatementError."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise restore_error(apsw.SQLITE_FULL, "the leader's disk is full") from error
+        raise restore_error(apsw.SQLITE_IOERR, f"the leader's disk failed ({error})") from error
+    except apsw.InterruptError as error:
+        raise restore_error(apsw.SQLITE_INTERRUPT, _TOO_EXPENSIVE) from error
+    except (apsw.CorruptError, apsw.NotADBError) as error:
+        if "malformed database schema" in str(error):
+            reason = f"the server cannot load its schema ({error})"
+            raise restore_error(apsw.SQLITE_CORRUPT, reason, _REMOVE) from error
+        raise _damaged(str(error)) from error
+    except apsw.Error as error:
+        raise restore_error(getattr(error, "result", apsw.SQLITE_ERROR), str(error)) from error
+    except UnicodeError as error:
+        reason = "its schema, or a UTF-16 value, contains text that is not valid Unicode"
+        raise restore_error(apsw.SQLITE_ERROR, reason) from error
+    except MemoryError as error:
+        raise restore_error(apsw.SQLITE_NOMEM, "the leader is out of memory") from error
+
+
+@dataclass(slots=True)
+class _Findings:
+    """The tables and indexes that need more work after SQLite's integrity check."""
+
+    unchecked: set[str] = field(default_factory=set)  # tables, in lower case
+    stale_indexes: list[str] = field(default_factory=list)  # see ``reindex``
+
+
+class RestoreImage:
+    """The uploaded and the rebuilt database file of one restore.
+
+    Its methods block and must not run concurrently.
+    """
+
+    def __init__(
+        self,
+        files: ScratchFiles,
+        is_over: Callable[[], bool],
+        deadline: StatementDeadline | None = None,
+    ) -> None:
+        """The work is interrupted when ``is_over`` returns True or ``deadline`` passes."""
+        self._deadline = deadline
+        self._files = files
+        self._is_over = is_over
+
+    # --- before the restore holds the write lock --------------------------------------------------
+    def prepare(self, page_size: int) -> int:
+        """Check the upload, rebuild it as PREPARED_FILE and delete it.
+
+        Return the new size in bytes.
+
+        The server's own tables in the upload are left out. Raises StatementError.
+        """
+        with as_restore_errors():
+            header = self._check_header()
+            with self._connect(UPLOAD_FILE) as source:
+                _require_small_schema(schema_text_bytes(source))
+                rows = btrees.schema_rows(source)
+                all_trees = btrees.describe_btrees(source, rows)
+                rows = _user_objects(rows)
+                trees = [tree for tree in all_trees if not _is_server_object(tree.schema_row.table)]
+                _check_fts5_tables(rows)
+                with _within_limits(source):
+                    findings = _check_tables(source, trees)
+                btrees.write_schema(source, btrees.placeholder_rows(all_trees))
+                _check_btrees(source, trees, findings.unchecked)
+                btrees.write_schema(source, btrees.placeholder_rows(trees))
+                if source.pragma("encoding") == "UTF-8":
+                    self._copy_cells(source, page_size)
+                else:
+                    self._transcode(source, page_size, trees)
+                    findings = _Findings(stale_indexes=[row.name for row in _indexes(rows)])
+            self._files.remove(UPLOAD_FILE)
+            self._copy_header_fields(header)
+            with self._connect(PREPARED_FILE) as target:
+                btrees.write_schema(target, btrees.original_rows(target, rows, trees))
+                with _within_limits(target):
+                    _rebuild_unchecked_indexes(target, rows, findings.unchecked)
+                    _rebuild_indexes(target, findings.stale_indexes)
+            return self._size_bytes()
+
+    def _check_header(self) -> bytes:
+        """Refuse a truncated file or one that is not a database, and return its header.
+
+        The header of an empty file is empty. SQLite itself would read the missing end of a page as
+        zeros.
+        """
+        with closing(self._files.open(UPLOAD_FILE)) as file:
+            size_bytes, header = file.size(), file.pread(DATABASE_HEADER_BYTES, 0)
+            if not size_bytes:
+                return b""
+            stored = int.from_bytes(header[_PAGE_SIZE], "big")
+            page_size = 65536 if stored == 1 else stored
+            if not header.startswith(_MAGIC) or page_size not in PAGE_SIZES:
+                raise restore_error(apsw.SQLITE_NOTADB, "it is not a SQLite database")
+            page_count = page_count_from_header(header)
+            if not page_count or header[_CHANGE_COUNTER] != header[_COUNT_VALID_FOR]:
+                page_count = -(-size_bytes // page_size)  # written by SQLite before 3.7.0
+            if size_bytes < page_count * page_size:
+                detail = f"{size_bytes} of {page_count * page_size} bytes"
+                raise restore_error(apsw.SQLITE_CORRUPT, f"it is truncated ({detail})", _SALVAGE)
+            if header[_JOURNAL_FORMAT] == _WAL:  # an upload comes without a -wal file
+                file.pwrite(_ROLLBACK_JOURNAL, _JOURNAL_FORMAT.start)
+        return header
+
+    def _copy_cells(self, source: Connection, page_size: int) -> None:
+        """Copy all b-trees without decoding a record."""
+        source.execute(f"PRAGMA page_size={page_size}; PRAGMA auto_vacuum=INCREMENTAL")
+        source.execute(f"VACUUM INTO 'file:{PREPARED_FILE}?reserve=0'")
+
+    def _transcode(self, source: Connection, page_size: int, trees: Sequence[BTree]) -> None:
+        """Copy all tables from UTF-16 to UTF-8. Indexes are left empty: their order changes."""
+        with self._connect(PREPARED_FILE) as target, _converting():
+            target.execute(f"PRAGMA page_size={page_size}; PRAGMA auto_vacuum=INCREMENTAL; BEGIN")
+            for tree in trees:
+                target.execute(tree.create_sql_for_writing())
+                if tree.schema_row.kind == "table":
+                    btrees.copy_records(source, target, tree)
+            target.execute("COMMIT")
+
+    def _copy_header_fields(self, header: bytes) -> None:
+        """Preserve the application's fields, and the schema format: before 4 it ignores DESC."""
+        with closing(self._files.open(PREPARED_FILE)) as file:
+            for where in (_USER_VERSION, _APPLICATION_ID, _SCHEMA_FORMAT):
+                if any(header[where]):
+                    file.pwrite(header[where], where.start)
+
+    # --- while the restore holds the write lock ---------------------------------------------------
+    def copy_server_tables(self, session: Connection) -> int:
+        """Copy the server's own tables from the live database into the prepared file.
+
+        This preserves the idempotency keys and the change log, and appends the restore to that log.
+        Returns the file's size in bytes. Raises StatementError, or apsw.Error if ``session``, the
+        writer connection of the live database, fails.
+        """
+        objects = session.execute(_SERVER_OBJECTS).fetchall()
+        old_log = Authorizer.for_connection(session).begin_change_log(session)
+        with self._connect(PREPARED_FILE) as target:
+            with as_restore_errors():
+                target.execute("BEGIN")
+                for sql in (sql for kind, _, sql in objects if kind != "trigger"):
+                    target.execute(sql)
+            for kind, name, _ in objects:
+                if kind == "table":
+                    _copy_rows(session, target, name)
+            with as_restore_errors():
+                for sql in (sql for kind, _, sql in objects if kind == "trigger"):
+                    target.execute(sql)  # only now: it must not fire for the copied rows
+                if (
+                    old_log is not None
+                    and (log := Authorizer.for_connection(target).begin_change_log(target))
+                    is not None
+                ):
+                    log.record_restore(old_log)
+                target.execute("COMMIT")
+                return self._size_bytes()
+
+    def read_chunks(self, chunk_bytes: int) -> Iterator[bytes]:
+        """Yield the content of the prepared file in chunks. Raises StatementError."""
+        with as_restore_errors(), closing(self._files.open(PREPARED_FILE)) as file:
+            for offset in range(0, file.size(), chunk_bytes):
+                yield file.pread(chunk_bytes, offset)
+
+    def _size_bytes(self) -> int:
+        with closing(self._files.open(PREPARED_FILE)) as file:
+            return file.size()
+
+    @contextmanager
+    def _connect(self, name: str) -> Iterator[Connection]:
+        """Open a temporary file with the same functions and limits as a member's connection."""
+        vfs = ScratchVFS(self._files)
+        flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
+        connection = limits = execution = None
+        try:
+            with as_restore_errors():
+                connection = apsw.Connection(name, flags=flags, vfs=vfs.vfs_name)
+                connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+                limits = Authorizer.for_connection(connection).limits
+                execution = limits.supervise_internal_work(self._deadline)
+                connection.set_progress_handler(
+                    partial(self._should_stop, execution), _PROGRESS_STEPS
+                )
+                for setting in ("journal_mode=OFF", "ignore_check_constraints=1", "temp_store=1"):
+                    connection.execute(f"PRAGMA {setting}").fetchall()
+            yield connection
+        finally:
+            if limits is not None:
+                limits.end()
+            if connection is not None:
+                connection.close(True)
+            vfs.unregister()
+            # A stop can appear as any error, or as a check that SQLite could not complete.
+            if execution is not None and execution.stop_reason is not None:
+                raise restore_error(apsw.SQLITE_INTERRUPT, _TOO_EXPENSIVE)
+
+    def _should_stop(self, execution: SupervisedStatement) -> bool:
+        return self._is_over() or STATEMENT_SUPERVISOR.must_stop(execution)
+
+
+@contextmanager
+def _within_limits(connection: Connection) -> Iterator[None]:
+    """Refuse a schema that a user could not create, and bound the functions that it calls."""
+    guard = Authorizer.for_connection(connection)
+    guard.limits.refresh_schema(guard.schema_token())
+    if guard.limits.too_deep_objects:
+        reason = "its views, triggers or generated columns are nested too deeply"
+        raise restore_error(apsw.SQLITE_TOOBIG, reason)
+    _require_small_schema(guard.limits.schema_bytes())
+    guard.limits.restrict_for_all_tables()
+    try:
+        yield
+    finally:
+        guard.limits.restore_length_limits()
+
+
+def _require_small_schema(size_bytes: int) -> None:
+    if size_bytes > STATEMENT_SUPERVISOR.max_schema_bytes:
+        reason = f"its schema takes more than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB of memory"
+        raise restore_error(apsw.SQLITE_TOOBIG, reason, "Raise --sql-memory-limit")
+
+
+def _is_server_object(name: str) -> bool:
+    return name.lower().startswith(SERVER_TABLE_PREFIX)
+
+
+def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
+    """Return the schema without the server's tables, which a backup or a snapshot contains."""
+    kept = [row for row in rows if not _SERVER_TABLES.fullmatch(row.table)]
+    for row in kept:
+        if _is_server_object(row.name):
+            reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {SERVER_TABLE_PREFIX}"
+            raise restore_error(apsw.SQLITE_AUTH, reason)
+    return kept
+
+
+def _words(sql: str | None) -> list[str]:
+    return intern_strings(token.group().lower() for token in sqltext.tokens(sql or ""))
+
+
+def _check_fts5_tables(rows: Sequence[SchemaRow]) -> None:
+    """Refuse an FTS5 table whose index tables are missing or altered.
+
+    FTS5 reports that as SQLITE_CORRUPT, which a member cannot distinguish from a damaged file. All
+    other damage to a virtual table only fails the statements that use it.
+    """
+    definitions: dict[str, list[list[str]]] = {}  # of a table, its indexes and its triggers
+    for row in rows:
+        definitions.setdefault(sqltext.fold_case(row.table), []).append(_words(row.sql))
+    for row in rows:
+        words = [] if row.root_page else _words(row.sql)
+        if words[1:2] != ["virtual"] or words[words.index("using") + 1].strip("'\"`[]") != "fts5":
+            continue
+        for suffix, columns in _FTS5_INDEX_TABLES.items():
+            shadow_definitions = definitions.get(sqltext.fold_case(row.name) + suffix, [])
+            if [definition[3:] for definition in shadow_definitions] != [_words(columns)]:
+                raise _damaged(f"the shadow table {row.name}{suffix} is missing or altered")
+
+
+def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
+    """Run SQLite's integrity check on each table and its indexes. Raises StatementError."""
+    findings = _Findings()
+    version_dependent: dict[str, list[str]] = {}
+    for index in reindex.version_dependent_indexes(source):
+        version_dependent.setdefault(index.table, []).append(index.name)
+    for table in (tree.schema_row.name for tree in trees if tree.schema_row.kind == "table"):
+        problems = table_problems(source, table)
+        if problems is None:
+            findings.unchecked.add(sqltext.fold_case(table))
+            continue
+        indexes = version_dependent.get(table, [])
+        for problem in problems:
+            is_stale = any(f"index {index} " in f"{problem} " for index in indexes)
+            if not is_stale and not problem.startswith(_VIOLATIONS):
+                raise _damaged(problem)
+        if problems:
+            findings.stale_indexes += indexes
+        if len(problems) >= _MAX_PROBLEMS:
+            findings.unchecked.add(sqltext.fold_case(table))
+    return findings
+
+
+def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str]) -> None:
+    """Check the structure of the whole file through the placeholders. Raises StatementError.
+
+    Also rule out records on which a query would fail with SQLITE_CORRUPT. SQLite's own check misses
+    empty records, and has not seen the indexes of the ``unchecked`` tables.
+    """
+    # Structural problems are reported first. Any other is about the key of a placeholder.
+    ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
+    if problem.startswith(_STRUCTURAL):
+        raise _damaged(problem)
+    tables = {
+        sqltext.fold_case(tree.schema_row.name): tree
+        for tree in trees
+        if tree.schema_row.kind == "table"
+    }
+    for tree in trees:
+        table = tables.get(sqltext.fold_case(tree.schema_row.table))
+        if table is None:
+            raise _damaged(f"{tree.schema_row.name} belongs to a table that does not exist")
+        must_scan = tree is table or sqltext.fold_case(table.schema_row.name) in unchecked
+        if must_scan and btrees.has_bad_record(source, tree, table):
+            raise _damaged(f"{tree.schema_row.kind} {tree.schema_row.name} has an invalid record")
+
+
+@contextmanager
+def _converting() -> Iterator[None]:
+    try:
+        yield
+    except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
+        reason = f"it must be converted from UTF-16 or reindexed, which failed ({error})"
+        raise restore_error(apsw.SQLITE_ERROR, reason, _REMOVE) from error
+
+
+def _indexes(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
+    return [row for row in rows if row.kind == "index"]
+
+
+def _rebuild_unchecked_indexes(
+    target: Connection, rows: Sequence[SchemaRow], unchecked: set[str]
+) -> None:
+    """Rebuild the indexes that SQLite could not compare with their tables.
+
+    An index that needs an unknown collation or function stays as it is: no query can use it.
+    """
+    with _converting():
+        for row in _indexes(rows):
+            if sqltext.fold_case(row.table) not in unchecked:
+                continue
+            try:
+                target.execute(f"REINDEX main.{quote_identifier(row.name)}")
+            except apsw.SQLError as error:
+                if not str(error).startswith(_MISSING_FEATURES):
+                    raise
+
+
+def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:
+    """Rebuild the named indexes, then do what a new leader does before its first write."""
+    with _converting():
+        for name in names:
+            target.execute(f"REINDEX main.{quote_identifier(name)}")
+    for dropped in reindex.rebuild_stale_indexes(target):
+        reason = f"index {dropped.index_name} cannot be rebuilt ({dropped.reason})"
+        raise restore_error(apsw.SQLITE_ERROR, reason)
+
+
+def _copy_rows(session: Connection, target: Connection, table: str) -> None:
+    """Copy one of the server's tables. Only a failure of ``target`` becomes a restore error."""
+    with closing(session.execute(f"SELECT * FROM {quote_identifier(table)}")) as cursor:  # noqa: S608
+        while rows := list(islice(cursor, _COPIED_ROWS)):
+            marks = ", ".join("?" * len(rows[0]))
+            with as_restore_errors():
+                target.executemany(f"INSERT INTO {quote_identifier(table)} VALUES ({marks})", rows)  # noqa: S608

@@ -1,0 +1,857 @@
+"""Execution of users' SQL statements within resource limits, with SQLite's own error codes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import field
+from functools import partial
+from itertools import chain, islice
+from sys import getsizeof
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import apsw
+
+from dqlite_py.errors import RequestRefused
+from dqlite_py.records import dataclass
+from dqlite_py.sqlite.connections import views_disabled
+from dqlite_py.sqlite.supervisor import (
+    STATEMENT_SUPERVISOR,
+    StatementDeadline,
+    StopReason,
+    SupervisedStatement,
+    roll_back_transaction,
+)
+from dqlite_py.sqlite.user.authorizer import (
+    NO_SAVEPOINTS_MESSAGE,
+    SERVER_TABLE_PREFIX,
+    SQLITE_TABLE_PREFIX,
+    USER_STATEMENT_FLAG,
+    Authorizer,
+    hide_server_tables,
+    rewrite_for_replication,
+)
+from dqlite_py.sqlite.user.columns import (
+    describe_cursor,
+    describe_statement,
+    names_and_types,
+    refresh_schema_for_pragma,
+)
+from dqlite_py.sqlite.user.connection_state import ConnectionState
+from dqlite_py.sqlite.user.fts_snippets import remove_match_checks
+from dqlite_py.sqlite.user.inline_limits import (
+    INLINE_FETCH_VALUES,
+    MAX_INLINE_RESULT_BYTES,
+    InlineLimits,
+)
+from dqlite_py.sqlite.user.integrity import is_structure_sound
+from dqlite_py.sqlite.user.nesting import has_compound_select, is_too_deep, mentions_any_name
+from dqlite_py.sqlite.user.parameters import PositionalStatement
+from dqlite_py.sqlite.user.table_access import NO_TABLES, TableAccess, TableSet
+from dqlite_py.sqltext import statement_pattern
+from dqlite_py.vfs.checksums import DamagedPageError
+
+Value: TypeAlias = int | float | str | bytes | None
+Parameters: TypeAlias = Sequence[Value] | Mapping[str, Value]
+Row: TypeAlias = tuple[Value, ...]
+# Receives the columns and a lazy iterator of rows, so only one row needs to be in memory.
+RowConsumer: TypeAlias = Callable[[list[tuple[str, str]], Iterable[Row]], None]
+
+SQLITE_BUSY_SNAPSHOT: Final = apsw.SQLITE_BUSY_SNAPSHOT
+SQLITE_ERROR: Final = apsw.SQLITE_ERROR
+SQLITE_FULL: Final = apsw.SQLITE_FULL
+SQLITE_INTERNAL: Final = apsw.SQLITE_INTERNAL
+SQLITE_TOOBIG: Final = apsw.SQLITE_TOOBIG
+SQLITE_MISUSE: Final = apsw.SQLITE_MISUSE
+SQLITE_INTERRUPT: Final = apsw.SQLITE_INTERRUPT
+SQLITE_NOMEM: Final = apsw.SQLITE_NOMEM
+SQLITE_ABORT_ROLLBACK: Final = apsw.SQLITE_ABORT_ROLLBACK
+# Statements that report how many rows they changed.
+_COUNTED: Final = statement_pattern(r"(?:insert|update|delete|replace|with)\b")
+_VACUUMS: Final = statement_pattern(r"vacuum\b")
+_SEVERAL: Final = "more than one statement: each goes in a string of its own"
+_VACUUM_INTO: Final = (
+    "VACUUM INTO would write a file on the server: .backup FILE in 'dqlite-py sql', or backup() of "
+    "a connection, writes one where you are"
+)
+_SIZED: Final = (str, bytes)
+_REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError, RecursionError)
+_DROPS: Final = statement_pattern(r"drop\s+table\b")
+_DROPS_ANY: Final = statement_pattern(r"drop\b")
+_STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too deeply: split it"
+_SCHEMA_TOO_DEEP: Final = (
+    "the views, triggers or generated columns of the schema are nested too deeply: drop some"
+)
+_DEFERS: Final = "defer_foreign_keys"
+_SHADOW: Final = """SELECT 1 FROM pragma_table_list
+    WHERE schema = 'main' AND type = 'shadow' AND name = ? COLLATE NOCASE"""
+_PROGRESS_CHECK_STEPS: Final = 20_000  # SQLite VM steps (a few ms) between two checks of the clock
+_LONG_TEXT_CHARACTERS: Final = 64 << 10  # analyzing it takes milliseconds in Python
+_MAX_MESSAGE_CHARACTERS: Final = 64 << 10
+_DEFERRED_KEYS: Final = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
+# A statement never causes these errors. It can cause corruption of a virtual table, and
+# SQLITE_FULL: a transaction writes no file, but a table can run out of rowids.
+_STORAGE_ERRORS = (apsw.IOError, apsw.CantOpenError, apsw.NotADBError)
+
+
+class StatementError(RequestRefused):
+    """SQLite rejected a user's statement, or its result exceeds a limit.
+
+    ``code`` is SQLite's extended result code. ``offset`` is the position of the error in the
+    statement, in characters, or -1 if it is unknown.
+    """
+
+    FIELDS = ("code", "message", "statement", "offset")
+    code: int
+    message: str
+    statement: int  # its index in the request, from 0
+    offset: int
+
+    @property
+    def name(self) -> str:
+        """The name of the result code, such as SQLITE_CONSTRAINT_UNIQUE."""
+        names = apsw.mapping_extended_result_codes, apsw.mapping_result_codes
+        return str(
+            next((known[self.code] for known in names if self.code in known), "SQLITE_ERROR")
+        )
+
+
+@dataclass(slots=True)
+class ExecutionResult:
+    """The columns, rows and counters of one statement, over all of its parameter sets."""
+
+    columns: list[tuple[str, str]] = field(default_factory=list)  # name, declared type or ""
+    rows: list[Row] = field(default_factory=list)
+    rows_affected: int = 0
+    changes: int = 0  # of the last parameter set
+    total_changes: int = 0  # including changes by triggers and foreign key actions
+    last_insert_rowid: int = 0
+    may_have_written: bool = False
+    written_tables: TableSet = NO_TABLES  # may include more than were really changed
+
+
+class StatementRunner:
+    """Runs the statements of one request on one connection, inside a transaction."""
+
+    def __init__(
+        self,
+        connection: object,
+        *,
+        is_late: Callable[[], bool],
+        max_result_bytes: int,
+        savepoints: bool = False,
+        continue_on_error: bool = False,
+        may_return_rows: bool = True,
+        state: ConnectionState | None = None,
+        may_write: bool = False,
+        deadline: StatementDeadline | None = None,
+    ) -> None:
+        """``connection`` is a connection of a ``Database``.
+
+        Without ``may_return_rows``, statements that return rows are refused. ``savepoints`` allows
+        the user's own savepoints. With ``savepoints`` or ``continue_on_error``, a failed statement
+        is rolled back alone. ``state`` is the client's connection state; without it the previous
+        state stays in effect. With ``may_write``, changes are recorded in the change log if it is
+        enabled.
+
+        SQLite calls ``is_late`` between steps to check for a timeout, and the watchdog thread
+        checks ``deadline``.
+        """
+        assert isinstance(connection, apsw.Connection)
+        self._connection = connection
+        self._authorizer = Authorizer.for_connection(connection)
+        self._authorizer.allows_savepoints = savepoints
+        if state is not None:
+            self._authorizer.state.apply(state)
+        self._log = self._authorizer.begin_change_log(connection) if may_write else None
+        self._kept_change_count = 0  # pending changes that a failure does not roll back
+        self._continues_on_error, self._undoes_each = (
+            continue_on_error,
+            continue_on_error or savepoints,
+        )
+        self._may_return_rows = may_return_rows
+        self._is_late = is_late
+        self.remaining_result_bytes = max_result_bytes
+        self._wrote_only_ordinary_tables: bool | None = None  # None until something is written
+        self._number = self._authorizer_calls = (
+            0  # the call count is that at the start of the statement
+        )
+        self._prefix_chars = 0  # characters that a rewrite inserted before the statement
+        self._late = self._defers_keys = False
+        self._is_schema_fresh = False  # the authorizer's cached schema is current
+        self._in_savepoint = self._between_runs = False  # each run may have its own savepoint
+        self._deadline, self._may_write = deadline, may_write
+        # State of the running or the last statement:
+        self._execution: SupervisedStatement | None = None
+        self._positional: PositionalStatement | None = None
+        self._schema_bytes: int | None = None  # the size before it, if it changes the schema
+        self._has_large_constants = False
+        self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
+        self.failed_halfway = False  # the last statement failed, but its changed rows remain
+
+    def run(
+        self,
+        sql: str,
+        runs: Sequence[Parameters] = (),
+        consume: RowConsumer | None = None,
+    ) -> ExecutionResult:
+        """Run one statement once for each parameter set in ``runs``, or once without parameters.
+
+        If ``consume`` is given, it receives the rows of each run and must limit their total size,
+        and the result has no rows. Raises StatementError, or apsw.Error for a failure that the
+        statement did not cause.
+        """
+        if self._log is None:
+            return self._rewrite_and_run(sql, runs, consume)
+        flush, done = self._undoes_each, False
+        try:
+            result = self._rewrite_and_run(sql, runs, consume)
+            done = True
+        finally:
+            if (done or flush) and self._connection.in_transaction:
+                # Rolling back to one is not a schema change.
+                is_savepoint = self._authorizer.table_access.is_savepoint
+                self._log.end_statement("" if is_savepoint else sql, flush=flush)
+                self._kept_change_count = self._log.pending_count
+        return result
+
+    def _rewrite_and_run(
+        self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None
+    ) -> ExecutionResult:
+        """Rewrite the statement for a replicated database, and run it."""
+        if (
+            self._authorizer.state.drops_without_cascade
+            and self._authorizer.state.enforces_foreign_keys
+            and _DROPS.match(sql)
+        ):
+            self._authorizer.state.set_foreign_keys(False)
+            try:
+                return self._run(sql, runs, consume)
+            finally:
+                self._authorizer.state.set_foreign_keys(True)
+        if _DEFERS in sql.lower():
+            self._defers_keys = True
+        rewritten = rewrite_for_replication(sql)
+        self._prefix_chars = len(rewritten) - len(sql)
+        return self._run(rewritten, runs, consume)
+
+    def _run(
+        self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None
+    ) -> ExecutionResult:
+        connection, authorizer, result = self._connection, self._authorizer, ExecutionResult()
+        counts = _COUNTED.match(sql) is not None
+        start, questions = authorizer.state.total_changes(), authorizer.call_count
+        connection.set_progress_handler(self._should_stop, _PROGRESS_CHECK_STEPS, id=self)
+        authorizer.should_stop = self._should_stop
+        cursor = connection.cursor()
+        self._execution = self._positional = self._schema_bytes = None
+        start_bytes = apsw.memory_used()
+        try:
+            self._admit(sql)
+            sql = authorizer.limits.add_snippet_checks(sql)
+            self._positional = PositionalStatement.rewrite_if_needed(sql, self._should_stop)
+            if self._positional is not None:
+                sql, runs = self._positional.sql, self._by_position(self._positional, runs)
+            self._execute(cursor, sql, runs, consume, result, counts=counts)
+        except BaseException as error:
+            authorizer.limits.end()
+            self._rejected_sql = sql if isinstance(error, apsw.SQLError) else ""
+            if counts and result.may_have_written:
+                self._count_failed(start)
+            self._undo(cursor, error)
+            self.failed_halfway = authorizer.state.total_changes() != start
+            refused = self._translate_error(sql, error) if isinstance(error, _REFUSALS) else error
+            self._number += self._continues_on_error
+            try:
+                if refused is error:
+                    raise
+                raise refused from error
+            finally:
+                # A reference cycle with its traceback would retain the statement and its rows.
+                del refused
+        finally:
+            authorizer.end()
+            connection.set_progress_handler(None, id=self)
+            authorizer.limits.end()
+            authorizer.limits.trim_caches(
+                start_bytes if authorizer.call_count != questions else None
+            )
+        if result.may_have_written:
+            result.written_tables = self.table_access().written_tables
+            self._wrote_only_ordinary_tables = (
+                result.written_tables is not None and self._wrote_only_ordinary_tables is not False
+            )
+        result.total_changes = authorizer.state.total_changes() - start
+        result.last_insert_rowid = connection.last_insert_rowid()
+        self._number += 1
+        return result
+
+    def _by_position(
+        self, positional: PositionalStatement, runs: Sequence[Parameters]
+    ) -> list[Parameters]:
+        try:
+            return [positional.positional_values(parameters) for parameters in runs or [()]]
+        except ValueError as error:
+            raise self._error(apsw.SQLITE_RANGE, f"parameters do not fit: {error}") from error
+
+    def _execute(
+        self,
+        cursor: apsw.Cursor,
+        sql: str,
+        runs: Sequence[Parameters],
+        consume: RowConsumer | None,
+        result: ExecutionResult,
+        *,
+        counts: bool,
+    ) -> None:
+        """Compile the statement under its limits, and run it for each set of parameters."""
+        authorizer = self._authorizer
+        authorizer.begin(sql, runs[0] if runs else ())
+        can_cache = authorizer.limits.begin(sql, runs, authorizer.table_access, self._deadline)
+        self._execution = authorizer.limits.supervised
+        cursor.exec_trace = self._make_tracer(result, runs)
+        for parameters in runs or [()]:
+            authorizer.reset_write_count()
+            rows = cursor.execute(
+                sql, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache
+            )
+            if result.columns and authorizer.call_count != self._authorizer_calls:
+                result.columns = self._columns_now(sql, parameters)
+                self._authorizer_calls = authorizer.call_count
+            if consume is None:
+                for row in rows:
+                    self._account_row(row)
+                    result.rows.append(row)
+            else:
+                consume(result.columns, self._within_row_limit(rows))
+            if self._execution is not None and self._execution.stop_reason is not None:
+                # Under the lowered length limit, printf() of older SQLites returns NULL silently.
+                raise apsw.InterruptError("interrupted")
+            if counts and result.may_have_written:
+                self._count(result)
+            if self._schema_bytes is not None:
+                self._require_small_schema(self._schema_bytes)
+            if self._continues_on_error:  # each run acts as a transaction of its own
+                self._require_foreign_keys()
+            if self._in_savepoint:
+                self._release_savepoint()  # virtual tables flush their rows here, which SQLite counts
+            else:
+                cursor.exec_trace = None  # the remaining runs use the same statement
+
+    def _admit(self, sql: str) -> None:
+        """Raise StatementError if the statement must not even be compiled."""
+        if STATEMENT_SUPERVISOR.is_preempting:
+            raise self._out_of_memory()
+        if (
+            len(sql) > _LONG_TEXT_CHARACTERS and self._should_stop()
+        ):  # this call waits for a time slice
+            raise apsw.InterruptError("interrupted")
+        if not self._is_schema_fresh:
+            self._authorizer.refresh_schema(self._connection)
+            self._is_schema_fresh = True
+        if is_too_deep(sql):
+            raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
+        too_deep = (
+            self._authorizer.limits.too_deep_objects
+        )  # only an earlier release can have created these
+        if too_deep and not _DROPS_ANY.match(sql) and mentions_any_name(sql, too_deep):
+            raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
+
+    def _within_row_limit(self, rows: Iterable[Row]) -> Iterator[Row]:
+        """Yield the rows; raise StatementError before one that is too large to be encoded."""
+        row_bytes_max, heap_bytes = STATEMENT_SUPERVISOR.max_row_bytes, apsw.memory_used
+        # While a row is current, its values are in SQLite's heap, except for constants.
+        small_heap_bytes = 0 if self._has_large_constants else row_bytes_max
+        for row in rows:
+            if heap_bytes() > small_heap_bytes and _row_bytes(row) > row_bytes_max:
+                del row  # the traceback would keep it
+                raise self._row_too_large()
+            yield row
+            del row  # so that two large rows are never in memory together
+
+    def _row_too_large(self) -> StatementError:
+        message = (
+            f"a row of the result can exceed {STATEMENT_SUPERVISOR.max_row_bytes >> 20} MiB: select fewer "
+            "columns, or read large values in parts with substr()"
+        )
+        return self._error(apsw.SQLITE_TOOBIG, message)
+
+    def _require_narrow_rows(
+        self, sql: str, runs: Sequence[Parameters], cursor: apsw.Cursor
+    ) -> None:
+        """Refuse a query that could return one large constant in each of many columns."""
+        columns = len(cursor.description)
+        column_bytes = STATEMENT_SUPERVISOR.max_row_bytes // columns
+        constant_bytes = self._authorizer.limits.largest_constant_bytes(sql, runs, column_bytes)
+        self._has_large_constants = constant_bytes > column_bytes
+        if constant_bytes * columns <= STATEMENT_SUPERVISOR.budget_bytes:
+            return
+        # A column of a table is no constant. Of a compound, SQLite describes only one term.
+        if not (self._authorizer.limits.statement_limits.literal_bytes or has_compound_select(sql)):
+            columns = sum(table is None for _, _, _, table, _ in cursor.description_full)
+        if constant_bytes * columns > STATEMENT_SUPERVISOR.budget_bytes:
+            raise self._row_too_large()
+
+    def _require_small_schema(self, before_bytes: int) -> None:
+        """Refuse a statement that has made the schema too large or too deep."""
+        self._authorizer.limits.restore_length_limits()
+        too_deep_before = self._authorizer.limits.too_deep_objects
+        self._authorizer.refresh_schema(self._connection)
+        bytes_max = STATEMENT_SUPERVISOR.max_schema_bytes
+        if self._authorizer.limits.schema_bytes() > max(bytes_max, before_bytes):
+            message = (
+                f"the schema would take more than {bytes_max >> 20} MiB of memory: drop tables, "
+                "views or triggers, or raise --sql-memory-limit"
+            )
+            raise self._error(apsw.SQLITE_TOOBIG, message)
+        if not self._authorizer.limits.too_deep_objects <= too_deep_before:
+            raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
+
+    def _columns_now(self, sql: str, parameters: Parameters) -> list[tuple[str, str]]:
+        qualified = self._authorizer.state.qualify_columns
+        return self._user_columns(
+            describe_statement(
+                self._connection, sql, parameters, USER_STATEMENT_FLAG, qualified=qualified
+            )
+        )
+
+    def _user_columns(self, description: Any) -> list[tuple[str, str]]:
+        return [(self._original(name), declared) for name, declared in names_and_types(description)]
+
+    def _original(self, text: str) -> str:
+        """Undo the rewrites in a part of the statement, to show it as the user wrote it."""
+        return remove_match_checks(
+            text if self._positional is None else self._positional.restore_parameter_names(text)
+        )
+
+    def _count(self, result: ExecutionResult) -> None:
+        result.changes = self._connection.changes()
+        result.rows_affected += result.changes
+        self._authorizer.state.record_changes(result.changes)
+
+    def _count_failed(self, start: int) -> None:
+        """Record the changes of a failed statement. ``start`` is the total of changes before it.
+
+        If the statement never ran, for example because its table is gone, SQLite still reports the
+        changes of another client's statement.
+        """
+        changes = self._connection.changes()
+        if not changes or self._authorizer.state.total_changes() != start:
+            self._authorizer.state.record_changes(changes)
+
+    def last_statement_compiles(self, sql: str) -> bool:
+        """Return False if ``sql``, which just failed, is a write that SQLite cannot compile."""
+        if not _COUNTED.match(sql) or not self._rejected_sql:
+            return True  # a pragma can take effect when compiled, and no limit applies here
+        try:
+            describe_statement(self._connection, self._rejected_sql, (), USER_STATEMENT_FLAG)
+        except apsw.SQLError:
+            return False
+        except (apsw.BindingsError, ValueError):
+            pass  # SQLite accepts the statement; only its parameters or its text are wrong
+        return True
+
+    def table_access(self) -> TableAccess:
+        """Return the tables that the current or last statement uses, once it has started."""
+        return self._authorizer.final_table_access(self._connection)
+
+    def write_blob(self, table: str, column: str, rowid: int, offset: int, data: bytes) -> None:
+        """Overwrite part of an existing blob. Raises like ``run``.
+
+        SQLite does not call the authorizer for blob writes. It would even allow overwriting the
+        schema, after which no member could open the database, so this method checks the table
+        itself.
+        """
+        for reserved in (SERVER_TABLE_PREFIX, SQLITE_TABLE_PREFIX):
+            if table.lower().startswith(reserved):
+                raise self._error(apsw.SQLITE_AUTH, f"tables named {reserved}... are the server's")
+        if self._is_shadow(table):  # damage to a shadow table would surface only at COMMIT
+            raise self._error(apsw.SQLITE_AUTH, f"{table} belongs to a virtual table")
+        try:
+            with self._connection.blob_open("main", table, column, rowid, True) as blob:
+                blob.seek(offset)
+                blob.write(data)
+        except (apsw.Error, ValueError, OverflowError) as error:
+            raise self._translate_error("", error) from error
+        if self._log is not None:
+            self._log.on_blob_written()
+            self._log.end_statement("", flush=True)
+
+    def _is_shadow(self, table: str) -> bool:
+        self._authorizer.refresh_schema(self._connection)
+        if not self._authorizer.has_virtual_tables or "_" not in table:
+            return False
+        with views_disabled(self._connection):
+            return bool(self._connection.execute(_SHADOW, (table,)).fetchall())
+
+    def end(self) -> int:
+        """Finish the request by running the work that SQLite would defer to COMMIT.
+
+        A failure at COMMIT could not be attributed to one request of the batch. This checks
+        deferred foreign keys, and uses a savepoint to make virtual tables flush their buffers.
+        Returns the number of rows that they wrote, which SQLite includes in the total changes.
+        """
+        before = self._connection.total_changes()
+        if not self._wrote_only_ordinary_tables:
+            try:
+                for statement in ("SAVEPOINT ended", "RELEASE ended"):
+                    self._connection.execute(statement)
+            except apsw.Error as error:
+                raise self._translate_error("", error) from error
+        written = self._connection.total_changes() - before
+        self._require_foreign_keys()
+        if self._log is not None:
+            self._log.flush(ends_transaction=True)
+        return written
+
+    def _require_foreign_keys(self) -> None:
+        """Raise StatementError for a violated deferred foreign key, without waiting for COMMIT."""
+        if self._connection.status(_DEFERRED_KEYS)[0]:
+            raise self._error(apsw.SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed")
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether the last failed statement left the transaction open, without partial changes."""
+        return not self.failed_halfway and self._connection.in_transaction
+
+    @property
+    def change_log_growth_bytes(self) -> int:
+        """How much the change log has enlarged the database. Valid after ``end``."""
+        return 0 if self._log is None else self._log.grown_bytes
+
+    def reset_transaction_pragmas(self) -> None:
+        """Reset ``defer_foreign_keys``, so it does not affect later requests in the same batch.
+
+        The pragma runs only if this request may have set it, because it makes SQLite recompile all
+        statements.
+        """
+        if self._defers_keys:
+            self._connection.execute("PRAGMA defer_foreign_keys=0")
+
+    def _make_tracer(
+        self, result: ExecutionResult, runs: Sequence[Parameters]
+    ) -> Callable[[apsw.Cursor, str, Any], bool]:
+        """Return an exec tracer that allows only one statement, and describes it in ``result``.
+
+        In an interactive transaction each run that writes gets a savepoint, so that it can be
+        rolled back alone.
+        """
+        has_statement = False
+
+        def trace(cursor: apsw.Cursor, sql: str, _bindings: Any) -> bool:
+            nonlocal has_statement
+            if not cursor.has_vdbe:
+                return True  # a comment
+            if has_statement and not self._between_runs:
+                raise self._error(apsw.SQLITE_MISUSE, _SEVERAL)
+            has_statement, self._between_runs = True, False
+            self._authorizer_calls = self._authorizer.call_count
+            self._authorizer.reset_write_count()
+            # The statement may be cached from an interactive transaction, so SQLite skips the
+            # authorizer.
+            if (
+                self._authorizer.table_access.is_savepoint
+                and not self._authorizer.allows_savepoints
+            ):
+                raise self._error(apsw.SQLITE_AUTH, NO_SAVEPOINTS_MESSAGE)
+            if cursor.description and not self._may_return_rows:
+                raise self._error(apsw.SQLITE_AUTH, "rows are for users who may read the database")
+            if self._undoes_each and not cursor.is_readonly:
+                self._run_internal("SAVEPOINT statement")
+                self._in_savepoint = True
+            result.may_have_written |= not cursor.is_readonly
+            if not cursor.is_readonly:
+                self._authorizer.seed_changes_for_triggers()
+            if self._authorizer.table_access.changes_schema:
+                self._schema_bytes = self._authorizer.limits.schema_bytes()
+            self._authorizer.limits.lower_length_limits(self._authorizer.table_access)
+            # Other statements may change the schema; no other client can.
+            if not _COUNTED.match(sql):
+                self._is_schema_fresh = False
+            if cursor.description:
+                qualified = self._authorizer.state.qualify_columns
+                result.columns = self._user_columns(describe_cursor(cursor, qualified=qualified))
+                if cursor.is_readonly:  # the rows of RETURNING are copied within SQLite
+                    self._require_narrow_rows(sql, runs, cursor)
+            return True
+
+        return trace
+
+    def _run_internal(self, text: str, parameters: Parameters = ()) -> list[Row]:
+        """Run one of the server's statements with the authorizer disabled."""
+        was_on, self._authorizer.enabled = self._authorizer.enabled, False
+        try:
+            return self._connection.execute(text, parameters).fetchall()
+        finally:
+            self._authorizer.enabled = was_on
+
+    def _release_savepoint(self) -> None:
+        """Release the savepoint of one run, keeping its changes."""
+        self._in_savepoint, self._between_runs = False, True
+        if self._connection.in_transaction:
+            self._run_internal("RELEASE statement")
+        if self._log is not None:
+            self._kept_change_count = self._log.pending_count
+
+    def _undo(self, cursor: apsw.Cursor, error: BaseException) -> None:
+        """Close the cursor of a failed run, and roll back its changes.
+
+        The exception would otherwise keep the statement active, which retains its snapshot and
+        prevents savepoints. SQLite does not know that the server refused the rows, so the savepoint
+        is rolled back here. After a constraint violation SQLite has already applied the conflict
+        clause, and OR FAIL keeps earlier rows. It does not report which rows, so with the change
+        log enabled none are kept.
+        """
+        cursor.close(True)
+        if self._log is not None:
+            self._log.rollback_to(self._kept_change_count)
+        if self._in_savepoint:
+            is_undone = isinstance(error, apsw.ConstraintError) and self._log is None
+            if self._connection.in_transaction and not is_undone:
+                STATEMENT_SUPERVISOR.retry_on_oom(
+                    partial(self._run_internal, "ROLLBACK TO statement")
+                )
+            self._release_savepoint()
+
+    def _account_row(self, row: Row) -> None:
+        self.remaining_result_bytes -= _row_bytes(row)
+        if self.remaining_result_bytes < 0:
+            raise self.result_too_large_error()
+
+    def result_too_large_error(self) -> StatementError:
+        """Return the error for a result that exceeds the size limit."""
+        return self._error(apsw.SQLITE_TOOBIG, "the result is too large: ask for fewer rows")
+
+    def _should_stop(self) -> bool:
+        self._late = self._late or self._is_late()
+        return self._late or (
+            self._execution is not None and STATEMENT_SUPERVISOR.must_stop(self._execution)
+        )
+
+    def _out_of_memory(self) -> StatementError:
+        message = (
+            "the statement needs too much memory: all SQL statements on this server share "
+            f"{STATEMENT_SUPERVISOR.budget_bytes >> 20} MiB (--sql-memory-limit)"
+        )
+        return self._error(apsw.SQLITE_NOMEM, message)
+
+    def _error(self, code: int, message: str, at: int = -1) -> StatementError:
+        message = message[:_MAX_MESSAGE_CHARACTERS]  # it can quote a value of any size
+        return StatementError(code=code, message=message, statement=self._number, offset=at)
+
+    def _translate_error(self, sql: str, error: Exception) -> Exception:
+        """Return the exception to raise for an error that occurred while running a statement."""
+        if isinstance(error, apsw.BindingsError):
+            detail = " ".join(str(error).partition("  Current offset")[0].split())
+            return self._error(apsw.SQLITE_RANGE, f"parameters do not fit: {detail}")
+        if isinstance(error, KeyError):
+            why = f"parameters do not fit: there is no value for :{error.args[0]}"
+            return self._error(apsw.SQLITE_RANGE, why)
+        # The lowered limits of a stopped statement can cause any error.
+        reason = None if self._execution is None else self._execution.stop_reason
+        if reason is StopReason.MEMORY or isinstance(error, MemoryError | apsw.NoMemError):
+            return self._out_of_memory()
+        if reason is StopReason.TIME or (self._late and isinstance(error, apsw.InterruptError)):
+            return self._error(apsw.SQLITE_INTERRUPT, "interrupted: the statement took too long")
+        if not isinstance(error, apsw.Error):  # a NUL in the text, or a text that is not UTF-8
+            return self._error(apsw.SQLITE_MISUSE, str(error))
+        if getattr(error, "extendedresult", None) == apsw.SQLITE_CORRUPT:
+            return self._translate_corruption(error)
+        return self._translate_sqlite_error(sql, error) if is_caused_by_statement(error) else error
+
+    def _translate_corruption(self, error: apsw.Error) -> Exception:
+        """Return the exception to raise for SQLITE_CORRUPT: ``error`` itself if the file is
+        damaged.
+
+        Users can make an index disagree with its table, for example by adding a column. That is the
+        same on every member, so a repair from another member's file would not help.
+        """
+        if isinstance(error, DamagedPageError):
+            return error
+        self._authorizer.enabled = False
+        try:
+            if not is_structure_sound(self._connection):
+                return error
+        except apsw.InterruptError:
+            if not self._late:
+                raise
+        if self._may_write:
+            roll_back_transaction(self._connection)  # SQLite would refuse all further writes in it
+        message = f"{error}: run PRAGMA integrity_check, and REINDEX the indexes that it names"
+        return self._error(apsw.SQLITE_CORRUPT, message)
+
+    def _translate_sqlite_error(self, sql: str, error: apsw.Error) -> StatementError:
+        """Return SQLite's error with its message and offset mapped to the user's original text."""
+        code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
+        at: int = getattr(error, "error_offset", -1)
+        original = self._original
+        if at > 0:  # SQLite counts bytes
+            at = max(
+                -1, len(original(sql.encode()[:at].decode(errors="ignore"))) - self._prefix_chars
+            )
+        if isinstance(error, apsw.TooBigError):
+            return self._error(
+                apsw.SQLITE_TOOBIG,
+                self._authorizer.limits.statement_limits.explain_error(str(error)),
+            )
+        if isinstance(error, apsw.AuthError):
+            return self._error(code, self._authorizer.denial_reason or str(error), at)
+        # SQLite's text implies it could work elsewhere.
+        if _VACUUMS.match(sql) and "within a transaction" in str(error):
+            return self._error(code, _VACUUM_INTO, at)
+        return self._error(
+            code, self._authorizer.limits.statement_limits.explain_error(original(str(error))), at
+        )
+
+
+def _row_bytes(row: Row) -> int:
+    size_bytes = 16
+    for value in row:
+        size_bytes += len(value) if isinstance(value, _SIZED) else 8
+    return size_bytes
+
+
+def is_caused_by_statement(error: apsw.Error) -> bool:
+    """Return whether the statement itself caused ``error``, not the disk, file or an interrupt."""
+    code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
+    others = (*_STORAGE_ERRORS, apsw.InterruptError)
+    return not isinstance(error, others) and code != apsw.SQLITE_CORRUPT
+
+
+# --- direct reads on the caller's thread ----------------------------------------------------------
+MAX_DIRECT_RESULT_BYTES: Final = 16 << 20  # measured as Python objects; larger results are streamed
+_CHUNK_ROWS: Final = 1000
+DEFAULT_CONNECTION_STATE: Final = ConnectionState()
+
+
+class DirectQueryResult(NamedTuple):
+    """The complete result of a direct query, with its columns as a PEP 249 description."""
+
+    columns: tuple[tuple[str, str | None, None, None, None, None, None], ...]
+    rows: list[Row]
+    read_tables: TableSet
+
+
+class _SingleStatementTracer:
+    """An exec tracer that allows only one statement, and records its columns."""
+
+    __slots__ = ("_authorizer", "authorizer_calls", "columns")
+
+    def __init__(self, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
+        self.columns: Any = None
+        self.authorizer_calls = authorizer.call_count  # when the statement began
+
+    def __call__(self, cursor: apsw.Cursor, _sql: str, _bindings: Any) -> bool:
+        if not cursor.has_vdbe:
+            return True  # a comment
+        if self.columns is not None:
+            return False
+        self.columns, self.authorizer_calls = cursor.description, self._authorizer.call_count
+        return True
+
+
+def run_direct_query(
+    connection: object,
+    sql: str,
+    parameters: Parameters,
+    state: ConnectionState = DEFAULT_CONNECTION_STATE,
+    *,
+    is_late: Callable[[], bool] | None = None,
+) -> DirectQueryResult | None:
+    """Run one query on the caller's thread, on a read-only connection outside of a transaction.
+
+    Returns None if the statement is rejected, must run on the leader, or has too large a result.
+    Raises apsw.Error for a failure that the statement did not cause.
+
+    With ``is_late``, the inline limits apply: the query is interrupted after a few steps or when
+    ``is_late`` returns True, and the connection refuses large values from then on.
+    """
+    assert isinstance(connection, apsw.Connection)
+    authorizer = Authorizer.for_connection(connection)
+    if is_late is None:
+        authorizer.state.apply(state)
+        return _run_direct_query(connection, authorizer, sql, parameters, None)
+    authorizer.inline_limits = authorizer.inline_limits or InlineLimits(
+        connection, authorizer, authorizer.limits.functions
+    )
+    authorizer.inline_limits.begin(state, is_late)
+    execution = STATEMENT_SUPERVISOR.start(connection, authorizer.inline_limits)
+    try:
+        return _run_direct_query(connection, authorizer, sql, parameters, execution)
+    finally:
+        STATEMENT_SUPERVISOR.finish(execution)
+        authorizer.limits.functions.end_statement()
+        authorizer.limits.trim_caches(None)
+
+
+def _run_direct_query(
+    connection: apsw.Connection,
+    authorizer: Authorizer,
+    sql: str,
+    parameters: Parameters,
+    inline: SupervisedStatement | None,
+) -> DirectQueryResult | None:
+    tracer = _SingleStatementTracer(authorizer)
+    cursor = connection.cursor()
+    cursor.exec_trace = tracer
+    rewritten = hide_server_tables(sql)
+    try:
+        refresh_schema_for_pragma(connection, rewritten)
+        authorizer.begin(rewritten, parameters)
+        cursor.execute(rewritten, parameters or None, prepare_flags=USER_STATEMENT_FLAG)
+        if inline is None:
+            rows = _fetch(cursor, _CHUNK_ROWS, MAX_DIRECT_RESULT_BYTES)
+        else:
+            chunk_rows = INLINE_FETCH_VALUES // len(tracer.columns or " ")
+            rows = _fetch(cursor, chunk_rows, MAX_INLINE_RESULT_BYTES) if chunk_rows else None
+        if authorizer.call_count != tracer.authorizer_calls:
+            tracer.columns = describe_statement(
+                connection, rewritten, parameters, USER_STATEMENT_FLAG
+            )
+        if rows is None or authorizer.final_table_access(connection).needs_leader:
+            cursor.close(True)
+            return None
+    except BaseException as error:
+        cursor.close(True)  # or the traceback would keep the read transaction open
+        was_stopped = inline is not None and inline.stop_reason is not None
+        is_foreign = isinstance(error, apsw.Error) and not (
+            was_stopped or is_caused_by_statement(error)
+        )
+        if is_foreign or not isinstance(error, (*_REFUSALS, TypeError)):
+            raise
+        return None
+    finally:
+        authorizer.enabled = False
+    return DirectQueryResult(tracer.columns or (), rows, authorizer.table_access.read_tables)
+
+
+def direct_query_error(
+    connection: object, sql: str, parameters: Parameters, state: ConnectionState
+) -> StatementError | None:
+    """Run a query for which ``run_direct_query`` returned None, and return its error, if any."""
+    runner = StatementRunner(connection, is_late=bool, max_result_bytes=0, state=state)
+
+    # The same limit as ``run_direct_query``.
+    def check_size(_columns: object, rows: Iterable[Row]) -> None:
+        if _fetch(iter(rows), _CHUNK_ROWS, MAX_DIRECT_RESULT_BYTES) is None:
+            raise runner.result_too_large_error()
+
+    try:
+        runner.run(sql, [parameters], check_size)
+    except StatementError as error:
+        return error
+    return None
+
+
+def _fetch(cursor: Iterator[Row], chunk_rows: int, max_bytes: int) -> list[Row] | None:
+    """Return all rows, or None if they fill a chunk and take more than ``max_bytes``."""
+    rows = chunk = list(islice(cursor, chunk_rows))
+    if len(rows) < chunk_rows:
+        return rows
+    while chunk:
+        max_bytes -= sum(map(getsizeof, chain(chunk, chain.from_iterable(chunk))))
+        if max_bytes < 0:
+            return None
+        chunk = list(islice(cursor, chunk_rows))
+        rows += chunk
+    return rows

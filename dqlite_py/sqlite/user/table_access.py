@@ -1,0 +1,128 @@
+"""The tables that a statement reads and writes, as reported to SQLite's authorizer.
+
+SQLite calls the authorizer while it compiles a statement, including its views, triggers and foreign
+key actions. Access that it does not report in full counts as access to all tables: the internal
+work of virtual tables, and SQLite's own tables. A schema change counts as a write to all tables.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+import apsw
+
+from dqlite_py.sqlite.user.function_costs import CostlyCalls
+
+TableSet: TypeAlias = frozenset[str] | None
+"""A set of lower-case table names, or None for all tables."""
+
+NO_TABLES: Final[frozenset[str]] = frozenset()
+SCHEMA_TABLE: Final = "sqlite_schema"
+MAX_CACHED_STATEMENTS: Final = (
+    256  # more than apsw caches; SQLite does not authorize a cached statement again
+)
+_SCHEMAS: Final = ("sqlite_master", SCHEMA_TABLE)
+_WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
+_NO_TABLE_ACCESS: Final = (
+    apsw.SQLITE_SELECT,
+    apsw.SQLITE_FUNCTION,
+    apsw.SQLITE_RECURSIVE,
+)
+_TABLE_IS_SECOND: Final = (apsw.SQLITE_ALTER_TABLE, apsw.SQLITE_CREATE_INDEX)
+_GROWS_SCHEMA: Final = (
+    *_TABLE_IS_SECOND,
+    apsw.SQLITE_CREATE_TABLE,
+    apsw.SQLITE_CREATE_TRIGGER,
+    apsw.SQLITE_CREATE_VIEW,
+    apsw.SQLITE_CREATE_VTABLE,
+)
+_CHECKS: Final = ("integrity_check", "quick_check", "foreign_key_check")  # pragmas, or their tables
+_SCHEMA_PRAGMAS: Final = (  # pragmas that read only the schema
+    "foreign_key_list", "index_info", "index_list", "index_xinfo",
+    "table_info", "table_list", "table_xinfo",
+)  # fmt: skip
+
+
+def union_tables(first: TableSet, second: TableSet) -> TableSet:
+    """Return the union of two table sets, where None means all tables."""
+    return None if first is None or second is None else first | second
+
+
+def tables_overlap(first: TableSet, second: TableSet) -> bool:
+    """Return whether two table sets may have a table in common, where None means all tables."""
+    if first is None:
+        return second is None or bool(second)
+    return bool(first) if second is None else not first.isdisjoint(second)
+
+
+class TableAccess:
+    """The tables that one statement may read and write, collected while SQLite compiles it."""
+
+    __slots__ = (
+        "_has_records",
+        "changes_schema",
+        "costly_calls",
+        "evaluates_any_table",
+        "is_analyzed",
+        "is_final",
+        "is_savepoint",
+        "needs_leader",
+        "object_names",
+        "read_tables",
+        "schema_token",
+        "written_tables",
+    )
+
+    def __init__(self) -> None:
+        self.read_tables: TableSet = NO_TABLES
+        self.written_tables: TableSet = NO_TABLES
+        self.needs_leader = False  # it uses an index that another SQLite version has built
+        self._has_records = self.is_final = False
+        self.is_savepoint = False  # it creates, releases or rolls back to a savepoint
+        self.changes_schema = False
+        # The facts from which ``connection_limits`` derives the statement's limits.
+        self.object_names: set[str] = set()  # tables, views and triggers, in lower case
+        self.evaluates_any_table = False  # it may compute indexes or columns of unnamed tables
+        self.costly_calls: CostlyCalls | None = None
+        self.is_analyzed = False  # ``costly_calls`` is known
+        self.schema_token: int | None = None  # of the schema for which ``names`` is complete
+
+    def record(
+        self, operation: int, first: str, second: str = "", source: str | None = None
+    ) -> None:
+        """Record one authorizer call. See sqlite3_set_authorizer for the arguments."""
+        self._has_records, self.is_final = True, False
+        name = first.lower()
+        self.object_names.add(second.lower() if operation in _TABLE_IS_SECOND else name)
+        if source:
+            self.object_names.add(source.lower())
+        if operation in _GROWS_SCHEMA:
+            self.changes_schema = True
+        elif operation == apsw.SQLITE_REINDEX or name.endswith(_CHECKS):
+            self.evaluates_any_table = True
+        if operation == apsw.SQLITE_READ:
+            self.read_tables = union_tables(self.read_tables, _read(name))
+        elif operation in _WRITES:
+            self.written_tables = union_tables(self.written_tables, _written(name))
+        elif operation == apsw.SQLITE_PRAGMA and name in _SCHEMA_PRAGMAS:
+            self.read_tables = union_tables(self.read_tables, frozenset((SCHEMA_TABLE,)))
+        elif operation == apsw.SQLITE_SAVEPOINT:
+            self.is_savepoint = True
+        elif operation not in _NO_TABLE_ACCESS:
+            self.read_tables = self.written_tables = None
+
+    def finalize(self, *, has_virtual_tables: bool) -> None:
+        """Complete the sets once the statement runs. With virtual tables, they mean all tables."""
+        if has_virtual_tables or not self._has_records:
+            self.read_tables = self.written_tables = None
+        self.is_final = True
+
+
+def _written(name: str) -> TableSet:
+    return None if name.startswith("sqlite_") else frozenset((name,))
+
+
+def _read(name: str) -> TableSet:
+    if name in _SCHEMAS or name.removeprefix("pragma_") in _SCHEMA_PRAGMAS:
+        return frozenset((SCHEMA_TABLE,))
+    return None if name.startswith(("sqlite_", "pragma_")) else frozenset((name,))

@@ -1,0 +1,466 @@
+"""The dashboard of the status page and of `top`: tiles built from the members' reports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
+from itertools import pairwise
+from typing import Any, Final
+
+from dqlite_py.config import Endpoint
+from dqlite_py.pb import admin_pb2, rpc_pb2
+from dqlite_py.records import dataclass
+from dqlite_py.status.disks import is_low_on_space
+from dqlite_py.status.findings import (
+    ALARM_PATTERN,
+    SECONDS_PER_DAY,
+    ClusterView,
+    ServerReport,
+    client_addresses,
+    max_commit_index,
+    member_name,
+)
+from dqlite_py.status.formatting import (
+    PEER_UNREACHABLE_REASON,
+    format_count,
+    format_duration,
+    format_measurement,
+    format_size,
+)
+from dqlite_py.status.report import MemberReport
+from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
+
+MAX_CLOCK_SKEW_S: Final = 5.0
+FULL_HISTORY_S: Final = (
+    RETAINED_SAMPLES - 2
+) * SAMPLE_INTERVAL_S  # the span of a full history, less one sample
+USAGE_WARNING_RATIO: Final = 0.8  # of a quota, or of the limit on open files
+SLOW_FSYNC_MS: Final = 100
+RECENT_SAMPLE_COUNT: Final = 20  # five minutes
+BYTES_UNIT: Final = "bytes"  # the only unit with its own number format
+
+TimeSeries = Sequence[float | None]
+
+
+@dataclass(frozen=True, slots=True)
+class DashboardTile:
+    """One tile of the dashboard: a name, a formatted value, a remark and the last hour of samples.
+
+    The field names are JSON keys that the status page and `top` read.
+    """
+
+    name: str
+    value: str
+    note: str = ""
+    hour: TimeSeries = ()
+    unit: str = ""  # of the samples in ``hour``
+    least: float = 1  # the minimum range of the plot's y axis
+    full: float | None = None  # the used fraction of a capacity, from 0 to 1
+    troubled: bool = False
+
+
+class ClusterDashboard:
+    """Combines the reports of all members into tiles and warnings."""
+
+    def __init__(
+        self,
+        view: ClusterView,
+        reports: Mapping[int, MemberReport],
+        own: MemberReport,
+        now_s: float,
+    ) -> None:
+        self._view = view
+        self._reports = reports
+        self._own = own
+        self._now_s = now_s
+        # Samples from members with clock skew cannot be aligned.
+        self._newest = max(
+            one.newest_sample for one in reports.values() if not self._has_clock_skew(one)
+        )
+        applied = {member_id: self._series(one, "applied") for member_id, one in reports.items()}
+        self._applied = applied
+        self._max_applied = _merge_series(applied.values(), max)
+        self._writes = [None, *(_rate(*pair) for pair in pairwise(self._max_applied))]
+        self._leader = reports.get(own.server.status.leader)
+
+    def _has_clock_skew(self, report: MemberReport) -> bool:
+        return abs(report.wall_s - self._own.wall_s) > MAX_CLOCK_SKEW_S
+
+    def _series(self, report: MemberReport, name: str) -> TimeSeries:
+        """Return a member's last hour of a series, aligned with those of the other members."""
+        series = report.history.get(name) or [None] * RETAINED_SAMPLES
+        late = (
+            0
+            if self._has_clock_skew(report)
+            else min(self._newest - report.newest_sample, RETAINED_SAMPLES)
+        )
+        return [*series[late:], *[None] * late]
+
+    def _all_series(self, name: str) -> list[TimeSeries]:
+        return [self._series(one, name) for one in self._reports.values()]
+
+    def _current_values(self, name: str) -> list[float]:
+        values = (one.current.get(name) for one in self._reports.values())
+        return [value for value in values if value is not None]
+
+    # --- members ------------------------------------------------------------------------------
+    def member_summary(self, member: rpc_pb2.Member) -> dict[str, Any]:
+        """Return a member's name, role, address, version and tiles, as JSON values."""
+        server, report = self._view.report_of(member.ID), self._reports.get(member.ID)
+        unreachable = self._view.failure_of(member)
+        seen = next(iter(self._view.peer_observations(member.ID)), None)
+        is_disconnected = server is None and seen is not None and not seen.connected
+        version = server.version if server else seen.version if seen else ""
+        return {
+            "id": f"{member.ID:x}",
+            "name": member.name or f"{member.ID:x}",
+            "role": _role(member, server, self._own.server.status.leader),
+            "silent": unreachable.reason
+            if unreachable
+            else PEER_UNREACHABLE_REASON
+            if is_disconnected
+            else "",
+            "address": _display_address(member),
+            "version": version,
+            "figures": [asdict(figure) for figure in self._member_tiles(member.ID, report)]
+            if report
+            else [],
+        }
+
+    def _member_tiles(self, member_id: int, report: MemberReport) -> Iterable[DashboardTile]:
+        missing = max_commit_index(self._view) - report.server.status.raftAppliedIndex
+        # Entries written within the last second are still in flight and do not count as lag.
+        write_rate = next((rate for rate in reversed(self._writes) if rate is not None), 0)
+        behind = missing if missing > write_rate else 0
+        lag: TimeSeries = [
+            None
+            if here is None or ahead is None
+            else max(ahead - here, 0) * (ahead - here > (rate or 0))
+            for here, ahead, rate in zip(
+                self._applied[member_id], self._max_applied, self._writes, strict=True
+            )
+        ]
+        lag = [] if self._has_clock_skew(report) else _with_current_value(lag, behind)
+        text = f"{format_count(behind)} writes" if behind else "nothing"
+        yield DashboardTile(
+            "Behind by", text, hour=lag, unit="writes", least=100, troubled=behind > 0
+        )
+        syncs = _fsync_latency_ms(self._series(report, "syncing_s"), self._series(report, "syncs"))
+        recent = self._sync_ms(report)
+        shown = "-" if recent is None else f"{format_measurement(recent)} ms"
+        yield DashboardTile("Disk sync", shown, hour=syncs, unit="ms", least=10)
+        clients = report.current.get("clients")
+        yield DashboardTile(
+            "Clients",
+            "-" if clients is None else format_count(clients),
+            hour=_with_current_value(self._series(report, "clients"), clients),
+            least=5,
+        )
+
+    # --- cluster tiles ----------------------------------------------------------------------------
+    def cluster_tiles(self) -> Iterable[DashboardTile]:
+        """Yield the tiles that describe the cluster as a whole."""
+        write_rate = next((rate for rate in reversed(self._writes) if rate is not None), None)
+        yield DashboardTile(
+            "Writes",
+            "-" if write_rate is None else f"{format_measurement(write_rate)}/s",
+            f"revision {format_count(self._own.server.status.header.revision)}",
+            self._writes,
+            "a second",
+        )
+        yield self._size()
+        yield self._slow_calls()
+        watchers, behind = (
+            sum(self._current_values("watchers")),
+            sum(self._current_values("watchers_behind")),
+        )
+        yield DashboardTile(
+            "Watchers",
+            format_count(watchers),
+            f"{format_count(behind)} catch up" if behind else "all up to date",
+            _with_current_value(_merge_series(self._all_series("watchers"), _sum), watchers),
+            least=10,
+        )
+        leases = self._leader.current.get("leases") if self._leader else None
+        yield DashboardTile(
+            "Leases",
+            "-" if leases is None else format_count(leases),
+            "kept by the leader",
+            _with_current_value(_merge_series(self._all_series("leases"), max), leases),
+            least=10,
+        )
+        report = self._leader or self._own
+        sql_bytes = report.current.get("sql_bytes") or 0
+        yield DashboardTile(
+            "SQL databases",
+            format_count(report.current.get("databases") or 0),
+            f"{format_size(sql_bytes)} in all",
+            _with_current_value(self._series(report, "sql_bytes"), sql_bytes),
+            BYTES_UNIT,
+            1 << 20,
+        )
+        yield from self._disk_space()
+        yield self._alarms()
+        yield self._certificates()
+        yield self._snapshot()
+        yield from self._archive_lag()
+
+    def _slow_calls(self) -> DashboardTile:
+        """Return the tile of slow calls, noting any member that restarted during the period."""
+        lines = {
+            member_id: self._series(one, "slow_calls") for member_id, one in self._reports.items()
+        }
+        spans_s = {member_id: _span_s(line) for member_id, line in lines.items()}
+        longest_s = max(spans_s.values())
+        late = [
+            member_name(self._view, member_id)
+            for member_id, span_s in spans_s.items()
+            if span_s < longest_s - SAMPLE_INTERVAL_S
+        ]
+        since = "hour" if longest_s >= FULL_HISTORY_S else format_duration(longest_s)
+        note = f"in the last {since}"
+        if late:
+            note += f", or since the start of {', '.join(late)}"
+        return DashboardTile(
+            "Slow calls",
+            format_count(sum(map(_counter_increase, lines.values()))) if longest_s else "-",
+            note if longest_s else "counted from now on",
+            _merge_series(map(_counter_deltas, lines.values()), _sum),
+            "in 15 s",
+        )
+
+    def _size(self) -> DashboardTile:
+        report = self._leader or self._own
+        status = report.server.status
+        quota = status.dbSizeQuota
+        part = f"{status.dbSize / quota:.0%}" if status.dbSize > quota / 100 else "under 1%"
+        note = f"{part} of {format_size(quota)}" if quota > 0 else "no quota"
+        return DashboardTile(
+            "Keys",
+            format_size(status.dbSize),
+            note,
+            _with_current_value(self._series(report, "size_bytes"), status.dbSize),
+            BYTES_UNIT,
+            1 << 20,
+            full=min(status.dbSize / quota, 1) if quota > 0 else None,
+            troubled=quota > 0 and status.dbSize > USAGE_WARNING_RATIO * quota,
+        )
+
+    def _disk_space(self) -> Iterator[DashboardTile]:
+        """Yield the tile of the disk that will refuse writes first, if any is reported."""
+        disks = self._view.disks.values()
+        if disks:
+            disk = min(disks, key=lambda each: each.available_bytes - each.sql_floor_bytes)
+            available_bytes, name = (
+                max(0, disk.available_bytes),
+                member_name(self._view, disk.member_id),
+            )
+            report = self._reports.get(disk.member_id)
+            hour = (
+                [None] * RETAINED_SAMPLES
+                if report is None
+                else self._series(report, "available_bytes")
+            )
+            yield DashboardTile(
+                "Disk space",
+                format_size(available_bytes),
+                f"available on {name}, of {format_size(disk.capacity_bytes)}",
+                _with_current_value(hour, available_bytes),
+                BYTES_UNIT,
+                1 << 20,
+                full=max(0, 1 - available_bytes / max(1, disk.capacity_bytes)),
+                troubled=is_low_on_space(disk),
+            )
+
+    def _alarms(self) -> DashboardTile:
+        lines = (ALARM_PATTERN.match(line) for line in self._own.server.status.errors)
+        raised = sorted({match[2] for match in lines if match})
+        return DashboardTile(
+            "Alarms",
+            ", ".join(raised) or "none",
+            "writes are refused" if raised else "",
+            _merge_series(self._all_series("alarms"), max),
+            troubled=bool(raised),
+        )
+
+    def _certificates(self) -> DashboardTile:
+        """Return the tile of the certificate that expires first."""
+        files = [
+            (file.ends_s, file, member_name(self._view, report.server.member_id))
+            for report in self._reports.values()
+            for file in report.server.description.files
+            if file.kind != "revocations"
+        ]
+        if not files:
+            return DashboardTile("Certificates", "none", "connections are in the clear")
+        ends_s, file, member = min(files, key=lambda report: report[0])
+        days = int((ends_s - self._now_s) // SECONDS_PER_DAY)
+        life_s = max(ends_s - file.begins_s, 1)
+        return DashboardTile(
+            "Certificates",
+            f"{format_count(days)} days" if days >= 0 else "ended",
+            f"{member}: the first of {len(files)} to end",
+            full=min(max((self._now_s - file.begins_s) / life_s, 0), 1),
+            troubled=days < 30 and life_s > 60 * SECONDS_PER_DAY,
+        )
+
+    def _snapshot(self) -> DashboardTile:
+        """Return the tile of the newest scheduled snapshot of any member."""
+        newest = max(self._reports.values(), key=lambda one: one.current.get("snapshot_s") or 0)
+        saved_s = newest.current.get("snapshot_s") or 0
+        destinations = self._destinations()
+        troubled = any(one.snapshot_error or one.snapshot_overdue for one in destinations)
+        if not saved_s:
+            note = "none saved yet" if destinations else "--snapshot-schedule makes some"
+            return DashboardTile("Last snapshot", "none", note, troubled=troubled)
+        times = _merge_series(self._all_series("snapshot_s"), max)
+        first = (self._newest - RETAINED_SAMPLES + 1) * SAMPLE_INTERVAL_S
+        ages = [
+            None if not saved else max(first + at * SAMPLE_INTERVAL_S - saved, 0) / 3600
+            for at, saved in enumerate(times)
+        ]
+        return DashboardTile(
+            "Last snapshot",
+            f"{format_duration(max(newest.wall_s - saved_s, 0))} ago",
+            f"{format_size(newest.current.get('snapshot_bytes') or 0)} on "
+            f"{member_name(self._view, newest.server.member_id)}",
+            ages,
+            "hours old",
+            troubled=troubled,
+        )
+
+    def _archive_lag(self) -> Iterator[DashboardTile]:
+        """Yield the tile of the largest archive lag in the cluster, if changes are archived."""
+        archives = [one for one in self._destinations() if one.archive_interval_s]
+        if archives:
+            worst = max(archives, key=lambda one: one.archive_lag_s)
+            yield DashboardTile(
+                "Archive lag",
+                format_duration(worst.archive_lag_s),
+                f"changes are archived every {format_duration(max(worst.archive_interval_s, 1))}",
+                troubled=any(one.archive_error or one.archive_overdue for one in archives),
+            )
+
+    def _destinations(self) -> list[admin_pb2.BackupDestination]:
+        return [
+            destination
+            for one in self._reports.values()
+            for destination in one.server.description.backup_destinations
+        ]
+
+    # --- warnings -----------------------------------------------------------------------------
+    def warnings(self) -> list[str]:
+        """Return warnings with remedies about quotas, open files, slow disks and clock skew."""
+        named: dict[str, list[str]] = {}
+        for member_id, report in self._reports.items():
+            for text in (*_capacity_warnings(report), *self._history_warnings(report)):
+                named.setdefault(text, []).append(member_name(self._view, member_id))
+        return [f"{', '.join(names)}: {text}" for text, names in named.items()]
+
+    def _history_warnings(self, report: MemberReport) -> Iterator[str]:
+        recent = self._sync_ms(report)
+        if recent is not None and recent > SLOW_FSYNC_MS:
+            yield (
+                f"its disk takes {format_measurement(recent)} ms for a write: see what else writes there, "
+                "or give it a better one"
+            )
+        if self._has_clock_skew(report):
+            apart_s = report.wall_s - self._own.wall_s
+            yield (
+                f"its clock is {format_duration(abs(apart_s))} {'ahead' if apart_s > 0 else 'behind'}: "
+                "set up NTP on it, for certificates and schedules go by the clock"
+            )
+
+    def _sync_ms(self, report: MemberReport) -> float | None:
+        """Return a member's mean fsync latency over five minutes, or None without samples."""
+        syncs = _fsync_latency_ms(self._series(report, "syncing_s"), self._series(report, "syncs"))
+        recent = [value for value in syncs[-RECENT_SAMPLE_COUNT:] if value is not None]
+        return sum(recent) / len(recent) if recent else None
+
+
+def _capacity_warnings(report: MemberReport) -> Iterator[str]:
+    status, files = report.server.status, report.current.get("files") or 0
+    if 0 < status.dbSizeQuota * USAGE_WARNING_RATIO < status.dbSize and "NOSPACE" not in "".join(
+        status.errors
+    ):
+        yield (
+            f"the keys take {status.dbSize / status.dbSizeQuota:.0%} of the quota, and nothing can "
+            "be put when it is full: delete what is not needed and run `etcdctl defrag --cluster`, "
+            "or raise `--quota-backend-bytes`"
+        )
+    max_files = report.current.get("files_most") or 0
+    if 0 < USAGE_WARNING_RATIO * max_files < files:
+        yield (
+            f"{format_count(files)} of {format_count(max_files)} files are open: raise `LimitNOFILE`, or see "
+            "who opens so many connections"
+        )
+
+
+def _display_address(member: rpc_pb2.Member) -> str:
+    """Return a member's client address or, for a witness, its peer address."""
+    if member.isWitness and member.peerURLs:
+        return Endpoint.parse("peer-urls", member.peerURLs[0]).address
+    return next(iter(client_addresses(member)), "")
+
+
+def _role(member: rpc_pb2.Member, server: ServerReport | None, leader_id: int) -> str:
+    if leader_id == member.ID and server is not None:
+        return "leader"
+    return "learner" if member.isLearner else "witness" if member.isWitness else "follower"
+
+
+# --- time series ----------------------------------------------------------------------------------
+def _merge_series(
+    lines: Iterable[TimeSeries], pick: Callable[[list[float]], float]
+) -> list[float | None]:
+    """Merge several series by applying ``pick`` to the known values of each sample."""
+    return [
+        pick(known) if (known := [one for one in values if one is not None]) else None
+        for values in zip(*lines, strict=True)
+    ]
+
+
+def _sum(values: list[float]) -> float:
+    return sum(values)
+
+
+def _with_current_value(line: TimeSeries, value: float | None) -> TimeSeries:
+    """Replace the last sample, which may be 15 s old, with the tile's current value."""
+    return line if value is None else [*line[:-1], value]
+
+
+def _span_s(line: TimeSeries) -> int:
+    """Return the seconds between the first known sample of a series and its end."""
+    first = next((at for at, value in enumerate(line) if value is not None), RETAINED_SAMPLES - 1)
+    return (RETAINED_SAMPLES - 1 - first) * SAMPLE_INTERVAL_S
+
+
+def _rate(before: float | None, now: float | None) -> float | None:
+    return (
+        None
+        if before is None or now is None
+        else round(max(now - before, 0) / SAMPLE_INTERVAL_S, 3)
+    )
+
+
+def _counter_deltas(line: TimeSeries) -> list[float | None]:
+    """Return a counter's increase in each interval. A decrease means a restart from 0."""
+    return [
+        None,
+        *(
+            None if before is None or now is None else now - before if now >= before else now
+            for before, now in pairwise(line)
+        ),
+    ]
+
+
+def _counter_increase(line: TimeSeries) -> float:
+    return sum(one for one in _counter_deltas(line) if one is not None)
+
+
+def _fsync_latency_ms(seconds: TimeSeries, counts: TimeSeries) -> list[float | None]:
+    """Return the mean fsync latency per interval, from counters of seconds and of fsyncs."""
+    return [
+        round(1000 * taken / count, 2) if taken is not None and count else None
+        for taken, count in zip(_counter_deltas(seconds), _counter_deltas(counts), strict=True)
+    ]
