@@ -337,7 +337,7 @@ class Connection(ConnectionProperties):
         This works only on a connection from ``Node.connect``, for queries outside a transaction.
         Any other connection raises NotSupportedError.
         """
-        self._app_functions("create_function").function(
+        self._app_functions("create_function").set_function(
             name, narg, func, deterministic=deterministic
         )
 

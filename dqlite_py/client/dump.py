@@ -417,9 +417,8 @@ class _VirtualTable:
             layout.columns.extend(quote_identifier(row[0]) for row in self._query(hidden, (name,)))
         if self._option("content") is not None and f"{name}_docsize" in self.shadows:
             # The index may cover only some rows of its external content.
-            layout = layout._replace(
-                rowids=f"SELECT rowid FROM {quote_identifier(f'{name}_docsize')}"
-            )  # noqa: S608
+            docsize = quote_identifier(f"{name}_docsize")
+            layout = layout._replace(rowids=f"SELECT rowid FROM {docsize}")  # noqa: S608
         yield from _inserts(self._query, layout)
 
     def _option(self, name: str) -> str | None:

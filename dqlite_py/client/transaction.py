@@ -37,7 +37,9 @@ SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
 # The response of an older leader to a batch. It leaves the transaction open.
 UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
 # A function that calls its argument with a new idempotency key.
-WithNewKey = Callable[[Callable[[str], Awaitable["Transaction"]]], Awaitable["Transaction"]]
+WithNewKey = Callable[
+    [Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]
+]
 
 
 class ReadSet:

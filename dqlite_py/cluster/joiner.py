@@ -68,7 +68,7 @@ UNREACHABLE_HINT = "; start that server, or name other members as well: --server
 CONNECTION_CLOSED_MESSAGE = (
     "it hangs up; if this is its port for members, name the one for clients (2379 if not set)"
 )
-WRONG_TOKEN_HINT = "; `dqlite-py token --data-dir DIR` on a member prints the right one"
+WRONG_TOKEN_HINT = "; `dqlite-py token --data-dir DIR` on a member prints the right one"  # noqa: S105
 # The refusal that a witness gets from releases without witnesses.
 NO_CLIENT_URLS_MESSAGE = "client URLs are needed"
 NO_TLS_FILES = TlsFiles()

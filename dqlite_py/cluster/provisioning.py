@@ -49,7 +49,7 @@ class CaRole(Enum):
 
     CREATES_CA = "founder"  # creates the CA
     WAITS_FOR_CA = "joiner"  # waits for a member
-    DERIVES_CA_FROM_TOKEN = "deriver"  # derives the CA from the token, because it cannot wait
+    DERIVES_CA_FROM_TOKEN = "deriver"  # derives the CA from the token, because it cannot wait  # noqa: S105
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,8 +29,8 @@ PBKDF2_ROUNDS = 50_000
 PBKDF2_SALT = b"dqlite-py cluster key 1"
 TOKEN_ID_LABEL = b"dqlite-py token id 1"
 TOKEN_ID_LENGTH = 16
-FULL_TOKEN_PREFIX = "K10"
-FULL_TOKEN_USER = "server"
+FULL_TOKEN_PREFIX = "K10"  # noqa: S105
+FULL_TOKEN_USER = "server"  # noqa: S105
 CA_HASH_LENGTH = 64
 
 

@@ -201,22 +201,22 @@ class RangeStreamer:
                 return
             middle, end = ends.popleft(), ends.popleft()
             parts: tuple[P, ...] = await gather_pair(
-                self._read_authorized(scan, partial(work, *scan.subrange(cursor.start, middle))),
+                self._read_authorized(
+                    scan, partial(work, *scan.subrange(cursor.start_key, middle))
+                ),
                 self._read_authorized(scan, partial(work, *scan.subrange(middle, end))),
             )
             if parts[0].next_cursor is not None:
                 parts = parts[:1]
             next_cursor, keys = parts[-1].next_cursor, sum(part.keys_sent for part in parts)
-            if (
-                next_cursor is not None
-            ):  # the rows are larger than before, so the read stopped early
-                end, stride = next_cursor.start, parts[-1].keys_sent // 2
+            if next_cursor is not None:  # larger rows than before stopped the read early
+                end, stride = next_cursor.start_key, parts[-1].keys_sent // 2
                 usual = stride
                 ends.clear()
             elif keys < usual and stride < MAX_ROWS_PER_KEY * usual:
                 stride *= 2
                 ends = deque(islice(ends, 1, None, 2))
-            scan.cursor = cursor._replace(start=end, keys_sent=cursor.keys_sent + keys)
+            scan.cursor = cursor._replace(start_key=end, keys_sent=cursor.keys_sent + keys)
             yield parts
 
     async def _read_authorized(self, scan: _RangeScan, query: Callable[[RevisionView], T]) -> T:

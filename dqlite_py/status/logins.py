@@ -33,7 +33,7 @@ PLAINTEXT_MESSAGE: Final = (
     "the cluster's token would travel in the clear here: come through `ssh -L`, or serve "
     "--listen-metrics-urls under https"
 )
-WRONG_TOKEN_MESSAGE: Final = "this is not the cluster's token"
+WRONG_TOKEN_MESSAGE: Final = "this is not the cluster's token"  # noqa: S105
 LOGIN_REQUIRED_MESSAGE: Final = "log in first"
 
 

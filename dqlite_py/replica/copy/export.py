@@ -42,7 +42,7 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.storage.spool import ResultSpool
 from dqlite_py.seams import Disk, Worker
 
-CopyT = TypeVar("Copy")
+CopyT = TypeVar("CopyT")
 
 
 # Each open copy uses as much disk space as its database.

@@ -19,7 +19,7 @@ from dqlite_py.system.time_slices import renew_slice
 _DELETION_GROWTH_BYTES: Final = 256 << 10
 _SMALLER_STEPS: Final = "Delete fewer rows at once, and run VACUUM outside of a transaction"
 _SQL_FLOOR: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("sql_bytes")
-_IN_PLACE_FLOOR: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("in_place_bytes")
+_IN_PLACE_FLOOR: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("sql_in_place_bytes")
 _RESERVE: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("reserve_bytes")
 
 
