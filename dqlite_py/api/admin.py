@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing
+from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.api import backup_health
@@ -21,7 +22,6 @@ from dqlite_py.api.routes import (
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.pb import admin_pb2 as pb
-from dqlite_py.records import dataclass
 from dqlite_py.replica.replica import Replica
 from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION

@@ -6,7 +6,7 @@ import os
 import resource
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from dqlite_py.api import backup_health
 from dqlite_py.api.dispatch import (
@@ -28,7 +28,6 @@ from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import MetricsRegistry, MetricValues
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.admin_pb2 import BackupDestination
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import ReplicaStatus
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.stats import ReplicaStats

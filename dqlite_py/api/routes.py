@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Protocol
 
@@ -25,7 +26,6 @@ from dqlite_py.http.grpc.service import (
     SendResponse,
     as_message_list,
 )
-from dqlite_py.records import dataclass
 
 __all__ = [
     "Access",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dqlite_py.auth.refusals import (
@@ -18,7 +18,6 @@ from dqlite_py.auth.refusals import (
     UserNotFound,
 )
 from dqlite_py.pb import auth_pb2
-from dqlite_py.records import dataclass
 
 ROOT_NAME = "root"  # the user that must exist, and the role that may do everything
 FIRST_AUTH_REVISION = 1  # etcd behaviour

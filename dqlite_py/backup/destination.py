@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from dqlite_py.backup import snapshot_names, storage
 from dqlite_py.backup.encryption import AgeRecipients
@@ -12,7 +12,6 @@ from dqlite_py.backup.health import DestinationHealth
 from dqlite_py.backup.inventory import ListedSnapshot, Timeline, fork_marker_name
 from dqlite_py.backup.storage import SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
-from dqlite_py.records import dataclass
 
 
 @dataclass(slots=True)

@@ -10,10 +10,10 @@ import codecs
 import io
 import re
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.backup.storage import SnapshotRefused, WriteFunction
-from dqlite_py.records import dataclass
 
 ENCRYPTED_SUFFIX: Final = ".age"
 MAGIC_BYTES: Final = 34  # of a file's beginning that ``is_encrypted`` needs

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import field
-
-from dqlite_py.records import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import combinations
 from typing import NamedTuple
@@ -25,7 +25,6 @@ from dqlite_py.backup.snapshot_file import (
 )
 from dqlite_py.backup.snapshot_names import SnapshotName
 from dqlite_py.backup.storage import FileMissing
-from dqlite_py.records import dataclass
 
 
 class ListedSnapshot(NamedTuple):

@@ -8,13 +8,12 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote
 
-from dqlite_py.records import dataclass
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 
 MANIFEST_FORMAT: Final = 1

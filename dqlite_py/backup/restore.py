@@ -12,7 +12,7 @@ import os
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 import apsw
@@ -33,7 +33,6 @@ from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
 from dqlite_py.kv import compaction, store
-from dqlite_py.records import dataclass
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, DatabaseRecord
 from dqlite_py.seams import Disk

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.backup import snapshot_file, snapshot_names, storage
@@ -16,7 +17,6 @@ from dqlite_py.backup.encryption import KeyRequired
 from dqlite_py.backup.inventory import BackupInventory, ListedSnapshot, Timeline, segment_end_ms
 from dqlite_py.backup.segments import ArchiveSegment, to_ms
 from dqlite_py.backup.snapshot_file import SnapshotRefused
-from dqlite_py.records import dataclass
 
 SCHEDULE_TRIGGER: Final = "schedule"
 BASE_TRIGGER: Final = "base"

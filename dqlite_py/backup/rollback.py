@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 import apsw
@@ -44,7 +44,6 @@ from dqlite_py.journal.datadir import (
 )
 from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv import store
-from dqlite_py.records import dataclass
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.seams import Disk, replace_file
 

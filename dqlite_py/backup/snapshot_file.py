@@ -22,7 +22,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
 from typing import IO, TYPE_CHECKING, Any, Final, cast
@@ -48,7 +48,6 @@ from dqlite_py.backup.storage import store_bytes as store_bytes
 from dqlite_py.backup.storage import write_with_periodic_sync as write_with_periodic_sync
 from dqlite_py.backup.zip_stream import ZipStreamVerifier
 from dqlite_py.kv import store
-from dqlite_py.records import dataclass
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.vfs.file_header import (
     DATABASE_HEADER_BYTES,

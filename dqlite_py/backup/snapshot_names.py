@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
 
 from dqlite_py.backup import encryption, storage
 from dqlite_py.backup.snapshot_file import SNAPSHOT_SUFFIX
-from dqlite_py.records import dataclass
 
 SCHEDULED_PREFIX: Final = "scheduled"
 BASE_PREFIX: Final = (

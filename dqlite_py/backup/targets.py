@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
@@ -11,7 +12,6 @@ from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchivedEntry, ArchiveSegment, to_ms
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.backup.timeline_reader import TimelineReader
-from dqlite_py.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)

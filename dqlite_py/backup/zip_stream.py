@@ -12,10 +12,9 @@ import io
 import struct
 import zlib
 from collections.abc import Generator
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
-
-from dqlite_py.records import dataclass
 
 _LOCAL_SIGNATURE: Final = b"PK\x03\x04"
 _LOCAL_HEADER: Final = struct.Struct("<2xHH16xHH")  # flags, method, name length, extra length

@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import click
@@ -27,7 +27,6 @@ from dqlite_py.cli.endpoints import (
 from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
 from dqlite_py.http.h2 import frames
-from dqlite_py.records import dataclass
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
     NO_CONNECTION_REASON,

@@ -7,6 +7,7 @@ import ssl
 import sys
 import warnings
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import wraps
 from getpass import GetPassWarning
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -16,7 +17,6 @@ import grpc
 
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.errors import DqliteError, InvalidSetting
-from dqlite_py.records import dataclass
 from dqlite_py.system.tls.authority import (
     UntrustedServer,
     client_context_for_bundle,

@@ -9,12 +9,12 @@ import re
 import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags
 from dqlite_py.errors import StartRefused
-from dqlite_py.records import dataclass
 
 SERVICE_NAME: Final = "dqlite-py.service"
 _PROPERTIES: Final = (

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-from dataclasses import field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from operator import index
 from typing import Any, Self
 from urllib.parse import parse_qsl, unquote
 
 from dqlite_py.client.exceptions import InterfaceError
 from dqlite_py.pb import sql_pb2
-from dqlite_py.records import dataclass
 
 DEFAULT_PORT = 2379
 ISOLATION_LEVELS = ("DEFERRED", "SERIALIZABLE", "IMMEDIATE")

@@ -7,6 +7,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import msgpack
@@ -47,7 +48,6 @@ from dqlite_py.errors import (
 from dqlite_py.pb import join_pb2
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.frames import FrameError
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member, ReplicaPort
 from dqlite_py.replica.core.catalog import unpack_member
 from dqlite_py.replica.replica import Replica

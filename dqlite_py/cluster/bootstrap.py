@@ -16,6 +16,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
 from typing import Any
@@ -36,7 +37,6 @@ from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import MemberIdentity
 from dqlite_py.peers.frames import FrameError, read_frame_body
 from dqlite_py.peers.outbound import peer_url_to_address
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import unpack_member
 from dqlite_py.seams import Network, Stream

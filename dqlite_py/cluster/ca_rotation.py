@@ -17,7 +17,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -30,7 +30,6 @@ from dqlite_py.cluster.certificates import CertificateDirectory, machine_profile
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
-from dqlite_py.records import dataclass
 
 TRUST_STEP, REISSUE_STEP, FINISH_STEP = ROTATION_STEPS = ("trust", "reissue", "finish")
 CONFLICT_ATTEMPTS: Final = 8

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import TypeVar
 
 from cryptography import x509
@@ -12,7 +13,6 @@ from dqlite_py.cluster.certificates import CertificateSigner
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
 from dqlite_py.cluster.signing import PrivateKey
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.records import dataclass
 
 T = TypeVar("T")
 

@@ -17,12 +17,12 @@ import json
 import secrets
 import socket
 from collections.abc import Mapping
+from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
 
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
-from dqlite_py.records import dataclass
 from dqlite_py.system.listening import describe_socket_error
 
 ENROLLMENT_MAGIC: Final = b"dqlite-py enrollment 1\n"

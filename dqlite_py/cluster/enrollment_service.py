@@ -6,6 +6,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.cluster import enrollment
@@ -19,7 +20,6 @@ from dqlite_py.cluster.ca_names import (
 from dqlite_py.cluster.enrollment import REJECTION_FRAME, EnrollmentFrame
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import StartRefused
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.system.audit import RATE_LIMIT_WINDOW_S, AuditLog, AuditOutcome
 from dqlite_py.system.tls import der, pem

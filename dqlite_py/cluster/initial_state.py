@@ -13,7 +13,7 @@ The files are stored next to the identity, each with a checksum. Earlier release
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dqlite_py.cluster.join_protocol import portable_member_record
@@ -31,7 +31,6 @@ from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import unpack_member

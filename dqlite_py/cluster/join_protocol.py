@@ -16,13 +16,12 @@ from __future__ import annotations
 import hmac
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.errors import AuthenticationFailed, InvalidSetting
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import pack_member
 

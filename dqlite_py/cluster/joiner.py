@@ -15,6 +15,7 @@ import secrets
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
@@ -40,7 +41,6 @@ from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE, call_unary
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.pb import join_pb2
-from dqlite_py.records import dataclass
 from dqlite_py.system.listening import describe_socket_error
 from dqlite_py.system.tls.authority import (
     UntrustedServer,

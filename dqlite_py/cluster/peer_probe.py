@@ -20,7 +20,7 @@ import asyncio
 import hmac
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgpack
@@ -30,7 +30,6 @@ from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.peers.frames import FrameError, decode_frame_body, encode_frame, read_frame_body
 from dqlite_py.peers.handshake import PEER_PROBE_MAGIC
 from dqlite_py.peers.outbound import peer_url_to_address
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Network, Stream
 
 PROBE_PROTOCOL_VERSION = 1

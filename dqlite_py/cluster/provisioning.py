@@ -8,6 +8,7 @@ import ssl
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 
@@ -34,7 +35,6 @@ from dqlite_py.cluster.signing import CertificateAuthority, CertificateProfile, 
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
-from dqlite_py.records import dataclass
 from dqlite_py.system.listening import unmap_ipv4
 from dqlite_py.system.tls import pem
 from dqlite_py.system.tls.self_signed import key_pem

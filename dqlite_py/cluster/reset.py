@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from dqlite_py.cluster import ids
@@ -40,7 +40,6 @@ from dqlite_py.raft import (
     decode_conf_change,
     encode_conf_change,
 )
-from dqlite_py.records import dataclass
 from dqlite_py.replica.consensus.log_extent import LogExtent
 from dqlite_py.replica.consensus.member_changes import (
     MemberChangeContext,

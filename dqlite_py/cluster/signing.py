@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 import secrets
 from collections.abc import Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
@@ -22,7 +22,6 @@ from dqlite_py.cluster.ca_names import (
     WITNESS_ORG_UNIT,
 )
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.records import dataclass
 from dqlite_py.system.tls.self_signed import subject_names
 
 CA_KEY_LABEL = b"dqlite-py authority key 1"

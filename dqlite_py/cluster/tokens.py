@@ -13,11 +13,10 @@ import hmac
 import re
 from base64 import b32encode
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from hashlib import pbkdf2_hmac, sha256
 
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.records import dataclass
 
 GENERATED_TOKEN_BYTES = 32
 MIN_TOKEN_LENGTH = 6

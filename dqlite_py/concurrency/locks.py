@@ -11,12 +11,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Protocol
 
 from dqlite_py import errors
 from dqlite_py.pb import kv_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.records import dataclass
 
 log = logging.getLogger(__name__)
 

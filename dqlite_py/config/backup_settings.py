@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.config import parsing
 from dqlite_py.config.declaration import setting
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.records import dataclass
 
 RECOVERY_ONLY_FLAGS: Final = frozenset(
     {

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.config import parsing
-from dqlite_py.records import dataclass
 
 ENV_PREFIX = "DQLITE_PY_"
 ETCD_ENV_PREFIX = "ETCD_"

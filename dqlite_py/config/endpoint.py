@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.records import dataclass
 
 TCP_SCHEMES = ("http", "https")
 UNIX_SCHEMES = ("unix", "unixs")

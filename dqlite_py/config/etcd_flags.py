@@ -7,11 +7,11 @@ default is accepted silently. A flag moves from here to SETTINGS when the server
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from dqlite_py.config import parsing
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)

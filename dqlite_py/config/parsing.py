@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
 from dqlite_py.config.endpoint import ALL_SCHEMES, TCP_SCHEMES, Endpoint
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.records import dataclass
 
 SettingParser = Callable[[str, Any], Any]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import field, fields, is_dataclass, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any
 
 from dqlite_py.config import parsing
@@ -19,7 +19,6 @@ from dqlite_py.config.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.config.etcd_flags import parse_feature_gates
 from dqlite_py.config.parsing import JwtConfig
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.records import dataclass
 
 ELECTION_TIMEOUT_MAX_MS = 50_000  # etcd's upper bound
 ELECTION_TIMEOUT_MIN_HEARTBEATS = 5  # etcd's lower bound

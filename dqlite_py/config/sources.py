@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from dqlite_py.config.backup_settings import RECOVERY_ONLY_FLAGS
@@ -10,7 +11,6 @@ from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, e
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
 from dqlite_py.config.settings import SETTINGS, SettingNotice
 from dqlite_py.errors import InvalidSetting
-from dqlite_py.records import dataclass
 
 # Variables that are not settings. Kubernetes, for example, sets some for a service named "etcd".
 _NOT_OURS = ("ETCD_VERSION", "ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "DQLITE_PY_CONFIG_FILE")

@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -32,7 +32,6 @@ from dqlite_py.http.h2 import frames
 from dqlite_py.http.h2_protocol import H2Config, H2Protocol
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import with_memory_budget
-from dqlite_py.records import dataclass
 
 if TYPE_CHECKING:
     from dqlite_py.http.h1 import Http1Protocol

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum
 from operator import itemgetter
 from typing import Any, Protocol
@@ -12,7 +13,6 @@ from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.scheduler import FairScheduler
 from dqlite_py.http.tenants import TenantLoopShare, UsageByTenant
 from dqlite_py.loop.client_context import ClientState
-from dqlite_py.records import dataclass
 
 
 class CloseReason(Enum):

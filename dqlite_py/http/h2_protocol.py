@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
 from typing import cast
@@ -29,7 +29,6 @@ from dqlite_py.http.h2_web import H2WebCall
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import BodyTimeout, WebHandler
 from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
-from dqlite_py.records import dataclass
 
 SHUTDOWN_PING = b"leaving!"
 KEEPALIVE_PING = b"alive?\x00\x00"

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
 from dqlite_py.http.budget import RequestMemoryBudget
-from dqlite_py.records import dataclass
 
 T = TypeVar("T")
 

@@ -6,11 +6,11 @@ The main database file contains the effect of every log entry up to the base ind
 from __future__ import annotations
 
 import struct
+from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.errors import CorruptFile
 from dqlite_py.journal.datadir import load_checksummed, store_checksummed
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 VERSION: Final = 1

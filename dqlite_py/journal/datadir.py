@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 from zlib import crc32
 
@@ -16,7 +17,6 @@ from dqlite_py.errors import (
     classify_disk_error,
 )
 from dqlite_py.journal import token_file
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, replace_file
 
 FORMAT_VERSION: Final = 1

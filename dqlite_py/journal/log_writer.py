@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from dqlite_py.errors import DiskFailed, DiskFull, InvariantBroken, classify_disk_error
@@ -18,7 +19,6 @@ from dqlite_py.journal.segment import (
 )
 from dqlite_py.journal.spare_segments import SpareSegmentPool, write_zeros
 from dqlite_py.raft import Entry, HardState
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 # Entries never use the last 1/256 of a segment. When no new segment can be created, that space

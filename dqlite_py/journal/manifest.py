@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 import msgpack
@@ -9,7 +10,6 @@ import msgpack
 from dqlite_py.errors import CorruptFile
 from dqlite_py.journal.datadir import MANIFEST_FILE, load_checksummed, store_checksummed
 from dqlite_py.raft import ConfState
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 VERSION: Final = 1

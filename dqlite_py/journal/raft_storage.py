@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from dqlite_py.errors import CorruptFile, DiskFailed, classify_disk_error
@@ -14,7 +15,6 @@ from dqlite_py.journal.segment import RECORD_HEADER_BYTES, LogIndex, checksum_se
 from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import ConfState, Entry, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 

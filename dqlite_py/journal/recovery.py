@@ -11,6 +11,7 @@ rewrites that range, because Linux marks the pages clean after a failed sync.
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
@@ -28,7 +29,6 @@ from dqlite_py.journal.segment import (
     decode_header,
 )
 from dqlite_py.raft import HardState
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, DiskFile
 
 _SEGMENT_SUFFIX: Final = ".seg"

@@ -8,12 +8,12 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.crc32 import crc32
 from dqlite_py.errors import CorruptFile, NewerFormat
 from dqlite_py.raft import Entry, EntryKind, EntryUnavailable, HardState, LogCompacted
-from dqlite_py.records import dataclass
 
 VERSION: Final = 1
 SECTOR_BYTES: Final = 512  # the unit that a disk writes atomically

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.errors import DiskFull, classify_disk_error
 from dqlite_py.journal.recovery import SPARE_PREFIX, SPARE_SUFFIX
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.segment import SECTOR_BYTES
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, DiskFile
 
 ZEROING_CHUNK_BYTES: Final = 64 << 10  # per write; the thread's heap retains a buffer of this size

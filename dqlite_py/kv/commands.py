@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -21,7 +22,6 @@ from dqlite_py import errors
 from dqlite_py.auth.state import Caller
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2
-from dqlite_py.records import dataclass
 
 
 class KvCommandKind(IntEnum):

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from dqlite_py import errors
 from dqlite_py.pb import rpc_pb2
-from dqlite_py.records import dataclass
 
 ETCD_REQUEST_HEADER_BYTES = (
     13  # the request header in etcd's log, which mostly has an id of nine bytes

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable
+from dataclasses import dataclass
 from enum import Enum
-
-from dqlite_py.records import dataclass
 
 MAX_EXPIRIES_PER_SECOND = 750  # after a leader change, deadlines are spread out to about this rate
 _HEAP_SLACK = 64

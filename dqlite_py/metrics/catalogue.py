@@ -7,8 +7,7 @@ dashboards depend on them. docs/metrics.md is generated from this table.
 from __future__ import annotations
 
 from collections.abc import Mapping
-
-from dqlite_py.records import dataclass
+from dataclasses import dataclass
 
 GAUGE, COUNTER, HISTOGRAM = "gauge", "counter", "histogram"
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.raft.messages import Message
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Stream
 
 RTT_BUCKETS_S = tuple(0.0001 * 2**power for power in range(16))  # the same as etcd's

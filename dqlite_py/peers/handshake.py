@@ -24,6 +24,7 @@ import asyncio
 import hashlib
 import hmac
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -37,7 +38,6 @@ from dqlite_py.peers.frames import (
     encode_frame,
     read_frame_body,
 )
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Random, Stream
 
 HANDSHAKE_MAGIC = "dqlite-py peer"

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
 from dqlite_py.raft.errors import InvalidConfChange, RaftInvariantBroken
 from dqlite_py.raft.messages import ConfState, Entry, EntryKind
 from dqlite_py.raft.progress import Progress
-from dqlite_py.records import dataclass
 
 ProgressMap = dict[int, Progress]
 

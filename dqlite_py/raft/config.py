@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple, Protocol
 
 from dqlite_py.raft.messages import NO_LIMIT, ConfState, Entry, HardState, Snapshot
-from dqlite_py.records import dataclass
 
 
 class ReadOnlyMode(IntEnum):

@@ -7,10 +7,9 @@ the log, the network and the state machine.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeVar, dataclass_transform
-
-from dqlite_py.records import dataclass
 
 LOCAL_APPEND_THREAD: Final = (1 << 64) - 1
 """A pseudo member ID. The application writes the content of messages to it to the log."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 
 from dqlite_py.raft.messages import Message
-from dqlite_py.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ flow in the opposite direction, so a few components are connected in a final ste
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,6 @@ from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerIdentity, TransportLimits, VersionRange
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Snapshot
-from dqlite_py.records import dataclass
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.space_monitor import SpaceMonitor

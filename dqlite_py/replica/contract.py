@@ -8,12 +8,12 @@ every member when an entry has been applied. Services call the replica through `
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from dqlite_py.errors import CorruptFile
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.records import dataclass
 
 if TYPE_CHECKING:
     from dqlite_py.peers.contract import PeerCallResult

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TypeVar
 
 from dqlite_py.errors import CorruptFile, Fatal, NoLeader, ReadInterrupted
 from dqlite_py.peers.contract import PeerProbeHandler
 from dqlite_py.raft import Entry
-from dqlite_py.records import dataclass
 from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from dqlite_py.replica.contract import (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import (
@@ -16,7 +18,6 @@ from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfState
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog, CatalogHistory, CatalogVersion, StampState

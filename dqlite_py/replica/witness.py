@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -34,7 +34,6 @@ from dqlite_py.raft import (
     SnapshotTemporarilyUnavailable,
     decode_conf_change,
 )
-from dqlite_py.records import dataclass
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.consensus.log_preallocator import LogPreallocator
 from dqlite_py.replica.consensus.member_changes import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from dqlite_py.cluster import reset as resets
@@ -13,7 +13,6 @@ from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.seams import Disk
 from dqlite_py.server.log_mtime import preserve_log_mtime

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from random import SystemRandom
 from typing import Final
@@ -26,7 +27,6 @@ from dqlite_py.peers.handshake import (
     describe_peer_error,
 )
 from dqlite_py.peers.outbound import peer_url_to_address
-from dqlite_py.records import dataclass
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.log_extent import LogExtent
 from dqlite_py.replica.contract import Member

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any
 
@@ -18,7 +19,6 @@ from dqlite_py.cluster.enrollment_service import RunningMemberInfo
 from dqlite_py.config import DEFAULT_PEER_URLS, ServerConfig
 from dqlite_py.errors import DqliteError, Fatal, StartRefused
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.records import dataclass
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -27,7 +27,6 @@ from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, ServerConfig
 from dqlite_py.errors import CorruptFile, InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import RESET_FLAG_FILE, DataDir
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 from dqlite_py.server.datadir_kind import require_datadir_kind, store_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls

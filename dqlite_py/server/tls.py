@@ -6,6 +6,7 @@ import logging
 import os
 import ssl
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,7 +22,6 @@ from dqlite_py.config import (
 )
 from dqlite_py.errors import DiskFull, StartRefused, classify_disk_error
 from dqlite_py.journal.datadir import DataDir
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk, replace_file
 from dqlite_py.system.network import NetworkTls
 from dqlite_py.system.tls.authority import find_ca_bundle

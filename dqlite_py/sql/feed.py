@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 from string import hexdigits
 from typing import Any, Final, NamedTuple
 
@@ -23,7 +24,6 @@ from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import NoLeader, RequestRefused, RequestTimeout, ServerStopped
 from dqlite_py.loop.tenants import charged_to
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.user_databases import UserDatabases

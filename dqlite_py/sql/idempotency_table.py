@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import re
 from contextlib import closing
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgpack
 
-from dqlite_py.records import dataclass
 from dqlite_py.sqlite.schema_errors import MissingTableError
 
 SqliteConnection: TypeAlias = Any  # an apsw connection, whose rows are untyped

@@ -9,8 +9,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 
-from dqlite_py.records import dataclass
 from dqlite_py.sqlite.readers import is_read_cancelled
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, StatementError

@@ -9,11 +9,10 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.sql import idempotency, values

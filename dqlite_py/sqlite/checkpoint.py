@@ -8,13 +8,13 @@ the same locks as SQLite's, so readers see no difference.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from heapq import merge
 from typing import Any, Final
 
 import apsw
 
 from dqlite_py.errors import DiskFull
-from dqlite_py.records import dataclass
 from dqlite_py.vfs.wal import FILE_READ_LOCK, MainFileOpener, VirtualWal, WalIndex, open_real_file
 
 # An fsync of any other file may have to wait for the unsynced data of this one.

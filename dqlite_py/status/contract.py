@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.api.dispatch import CallDispatcher
 from dqlite_py.api.routes import CallContext, Route
 from dqlite_py.metrics.registry import MetricsRegistry
-from dqlite_py.records import dataclass
 from dqlite_py.replica.replica import Replica
 
 STATUS_PAGE_PATH: Final = "/"

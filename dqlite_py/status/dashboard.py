@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from itertools import pairwise
 from typing import Any, Final
 
 from dqlite_py.config import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.records import dataclass
 from dqlite_py.status.disks import is_low_on_space
 from dqlite_py.status.findings import (
     ALARM_PATTERN,

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.records import dataclass
 from dqlite_py.status.backups import backup_findings
 from dqlite_py.status.disks import (
     disk_finding,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final
 
 import msgpack
@@ -11,7 +12,6 @@ import msgpack
 from dqlite_py.http.grpc.service import CallContext
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.records import dataclass
 from dqlite_py.status.contract import HandlersByPath
 from dqlite_py.status.findings import ServerReport
 from dqlite_py.status.samples import SAMPLED_SERIES, MetricHistory

@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
-
-from dqlite_py.records import dataclass
 
 log = logging.getLogger("dqlite_py.audit")
 

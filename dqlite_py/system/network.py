@@ -6,10 +6,10 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import NoReturn, cast
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.records import dataclass
 from dqlite_py.seams import TlsFailed
 from dqlite_py.system.listening import LISTEN_BACKLOG, describe_socket_error, listen_at, unmap_ipv4
 from dqlite_py.system.tls.contexts import describe_tls_error

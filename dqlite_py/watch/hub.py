@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
 from typing import TypeVar
 
 from dqlite_py.errors import ServerStopped
@@ -18,7 +19,6 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.store import NEVER_COMPACTED, OPEN_RANGE_END
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import ReplicaPort, SqlConnection
 from dqlite_py.seams import Random
 from dqlite_py.watch.history import (

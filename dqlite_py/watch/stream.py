@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import Protocol
 
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.store import OPEN_RANGE_END
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.records import dataclass
 from dqlite_py.watch.history import (
     CHUNK_BYTES,
     READ_RETRY_DELAY_S,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qsl
@@ -12,7 +13,6 @@ from dqlite_py.config import nearest
 from dqlite_py.config.parsing import unsigned_duration_s
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.records import dataclass
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 
 DEFAULT_DATABASE: Final = "main"

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -22,7 +22,6 @@ import grpc
 from google.protobuf.message import Message
 
 from dqlite_py.pb import admin_pb2, kv_pb2, rpc_pb2
-from dqlite_py.records import dataclass
 
 # --- the client -----------------------------------------------------------------------------------
 R = TypeVar("R", bound=Message)

@@ -11,14 +11,12 @@ import re
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE, getincrementaldecoder
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from io import TextIOWrapper
 from itertools import chain, islice
 from typing import Any, Final
 
 import click
-
-from dqlite_py.records import dataclass
 
 SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 MAX_TITLE_LINES: Final = 3  # an error within these lines may be caused by a title

@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import aclosing
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
@@ -40,7 +41,6 @@ from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.task_owner import TaskOrPromise, TaskOwner
 from dqlite_py.loop.client_context import CURRENT_CLIENT, ClientState
 from dqlite_py.loop.promise import Promise
-from dqlite_py.records import dataclass
 
 CONTENT_TYPE = b"application/grpc"
 # Headers of the gRPC protocol itself, which handlers do not see as metadata.

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import Any, Protocol
 
 from dqlite_py.http.budget import RequestMemoryBudget
-from dqlite_py.records import dataclass
 
 # The function with which a streaming handler sends a message, an encoded message, or a list of
 # encoded messages. It waits while the send queue is full, so a slow client slows only its own

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from typing import Any
 
 from dqlite_py.http.h2.settings import SMALL_HEAD_BYTES
-from dqlite_py.records import dataclass
 
 HeaderFields = tuple[tuple[bytes, bytes], ...]
 

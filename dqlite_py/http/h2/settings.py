@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from dqlite_py.http.h2 import frames
 from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
-from dqlite_py.records import dataclass
 
 HEADER_TABLE_SIZE = 0x1
 ENABLE_PUSH = 0x2

@@ -5,12 +5,12 @@ Servers and witnesses serve the call without a leader. Older versions reject it 
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 import msgpack
 
 from dqlite_py.raft import RawNode
-from dqlite_py.records import dataclass
 
 LOG_EXTENT_CALL: Final = "log.extent"
 

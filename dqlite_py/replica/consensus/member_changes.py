@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 import msgpack
@@ -19,7 +19,6 @@ from dqlite_py.errors import (
 )
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, Message, decode_conf_change
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog, pack_member, unpack_member
 

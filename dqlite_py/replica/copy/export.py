@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
@@ -30,7 +31,6 @@ from dqlite_py.errors import (
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.loop.tenants import CURRENT_TENANT, FairQuota, Tenant
-from dqlite_py.records import dataclass
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.core.catalog import DatabaseRecord

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
@@ -38,7 +39,6 @@ from dqlite_py.journal.datadir import REPAIR_DIRECTORY
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode, Role
-from dqlite_py.records import dataclass
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import StateChanges

@@ -8,6 +8,7 @@ checksummed like the pages.
 from __future__ import annotations
 
 import struct
+from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
@@ -15,7 +16,6 @@ import msgpack
 
 from dqlite_py.errors import NewerFormat, SnapshotDamaged
 from dqlite_py.raft import ConfState
-from dqlite_py.records import dataclass
 from dqlite_py.replica.core.catalog import DatabaseRecord
 
 _VERSION = 1

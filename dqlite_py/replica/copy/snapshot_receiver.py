@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 from typing import Any, TypeVar
@@ -14,7 +14,6 @@ from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.raft import Message
-from dqlite_py.records import dataclass
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import StateChanges

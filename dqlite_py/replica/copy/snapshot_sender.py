@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 
@@ -28,7 +29,6 @@ from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
-from dqlite_py.records import dataclass
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.copy import page_reuse

@@ -9,14 +9,13 @@ index.
 from __future__ import annotations
 
 from bisect import bisect_right
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import msgpack
 
 from dqlite_py.errors import NewerFormat
 from dqlite_py.raft import ConfState
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 
 PRIMARY_DATABASE = "etcd"  # holds etcd's keyspace and exists in every cluster

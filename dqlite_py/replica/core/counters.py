@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from dqlite_py.metrics.histogram import LONG_DURATION_BUCKETS_S, Histogram
-from dqlite_py.records import dataclass
 
 
 def _by_member() -> defaultdict[int, Histogram]:

@@ -37,10 +37,10 @@ the database.
 from __future__ import annotations
 
 import struct
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from dqlite_py.errors import InvariantBroken, NewerFormat
-from dqlite_py.records import dataclass
 
 _FRAMES_KIND = 1
 _CREATE_KIND = 2

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
-from dqlite_py.records import dataclass
 from dqlite_py.replica.core.catalog import CatalogHistory
 from dqlite_py.replica.core.counters import ReplicaCounters
 from dqlite_py.replica.core.limits import ReplicaLimits

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgpack
 
 from dqlite_py.errors import DiskFailed
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Disk
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)

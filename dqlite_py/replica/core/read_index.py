@@ -11,11 +11,10 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from dqlite_py.errors import RequestTimeout, TooManyRequests
 from dqlite_py.loop.promise import Promise
-from dqlite_py.records import dataclass
 from dqlite_py.seams import Clock
 
 

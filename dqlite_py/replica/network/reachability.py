@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.peers.contract import VersionRange
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import RawNode
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.env import ReplicaEnv

@@ -12,7 +12,7 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -29,7 +29,6 @@ from dqlite_py.journal.datadir import (
 )
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.undo_file import UndoFile
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import StateMachine
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, Catalog, DatabaseRecord
 from dqlite_py.replica.core.entries import CreateDatabaseEntry

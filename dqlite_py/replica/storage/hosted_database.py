@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
 from typing import Any, TypeVar
@@ -29,7 +29,6 @@ from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.loop.promise import Promise
 from dqlite_py.loop.tenants import CURRENT_TENANT
-from dqlite_py.records import dataclass
 from dqlite_py.replica.contract import DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.core.catalog import DatabaseRecord
 from dqlite_py.replica.core.entries import FramesEntry

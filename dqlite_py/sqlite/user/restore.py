@@ -12,7 +12,7 @@ import errno
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -20,7 +20,6 @@ from typing import Final
 import apsw
 
 from dqlite_py import sqltext
-from dqlite_py.records import dataclass
 from dqlite_py.sqlite.scratch_vfs import ScratchFiles, ScratchVFS
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
 from dqlite_py.sqlite.user import btrees, reindex

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 from sys import getsizeof
@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import apsw
 
 from dqlite_py.errors import RequestRefused
-from dqlite_py.records import dataclass
 from dqlite_py.sqlite.connections import views_disabled
 from dqlite_py.sqlite.supervisor import (
     STATEMENT_SUPERVISOR,

@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any, Protocol, cast
 
 import apsw
 
-from dqlite_py.records import dataclass
 from dqlite_py.sqlite.user.statements import Row, Value
 
 _EQ, _LT, _LE = (

@@ -14,12 +14,11 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.records import dataclass
 from dqlite_py.system import open_files
 from dqlite_py.system.tls import der, pem
 from dqlite_py.system.tls.established import EstablishedConnections, TrustAnchor, anchors_in

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from calendar import timegm
 from collections.abc import Iterator
+from dataclasses import dataclass
 from time import strptime
 from typing import NamedTuple
-
-from dqlite_py.records import dataclass
 
 INTEGER, BIT_STRING, OCTET_STRING, OID = 0x02, 0x03, 0x04, 0x06
 SEQUENCE, SET = 0x30, 0x31

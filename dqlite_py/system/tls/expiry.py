@@ -6,10 +6,10 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from dqlite_py.errors import DiskFailed
-from dqlite_py.records import dataclass
 from dqlite_py.system.tls import der, pem
 from dqlite_py.system.tls.contexts import read_revocation_lists
 from dqlite_py.system.tls.pem import FileStamps, file_stamps

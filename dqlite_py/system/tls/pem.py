@@ -12,8 +12,8 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
-from dqlite_py.records import dataclass
 from dqlite_py.system.memory_file import memory_file
 from dqlite_py.system.tls import der
 
