@@ -123,7 +123,7 @@ def session_query_function(session: DriverSession, run: Callable[[Any], Any]) ->
     def query(sql: str, parameters: Row) -> Iterator[Row]:
         own = tuple(map(UnadaptedValue, parameters))  # the program's adapters must not change them
         with closing(run(session.execute(sql, own))) as rows:
-            while page := run(rows.take(_PAGE_ROWS)):
+            while page := run(rows.fetch(_PAGE_ROWS)):
                 yield from page
 
     return query

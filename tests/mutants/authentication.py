@@ -16,8 +16,8 @@ MUTANTS: Final = (
         breaks="decision 0007: a command is judged by the state that it is executed on",
         chosen_from="design",
         likely=(
-            "test_a_command_is_judged_by_the_state_that_it_is_executed_on",
-            "test_enabling_counts_for_the_rest_of_its_batch",
+            "test_a_command_is_authorized_by_the_state_that_it_executes_on",
+            "test_enabling_applies_to_the_rest_of_its_batch",
         ),
     ),
     Mutant(
@@ -32,7 +32,7 @@ MUTANTS: Final = (
         slip="permitted is permitted",
         breaks="decision 0007: an answer may be newer than what permitted it",
         chosen_from="design",
-        likely=("test_a_read_during_which_users_change_is_not_answered",),
+        likely=("test_a_read_fails_if_users_change_during_it",),
     ),
     Mutant(
         name="stale-users-taken-for-none",
@@ -42,7 +42,7 @@ MUTANTS: Final = (
         slip="whoever was off a moment ago is off",
         breaks="auth: a stale state does not say that authentication is off",
         chosen_from="design",
-        likely=("test_who_needs_a_stale_state_waits_until_it_is_read",),
+        likely=("test_a_reader_of_a_stale_state_waits_for_the_reload",),
     ),
     Mutant(
         name="states-of-users-are-counted",
@@ -62,7 +62,7 @@ MUTANTS: Final = (
         slip="a field more in the mark, none more in restore",
         breaks="rule 8: what is undone is undone in memory too",
         chosen_from="design",
-        likely=("test_a_savepoint_that_is_rolled_back_takes_its_users_along",),
+        likely=("test_rolling_back_a_savepoint_undoes_its_user_changes",),
     ),
     Mutant(
         name="other-branch-not-judged",
@@ -72,7 +72,7 @@ MUTANTS: Final = (
         slip="the branch that is not taken does nothing",
         breaks="etcd: both branches of a transaction are judged",
         chosen_from="design",
-        likely=("test_what_bob_may_not_do_has_no_effect",),
+        likely=("test_denied_requests_have_no_effect",),
     ),
     Mutant(
         name="one-key-covers-all-behind-it",
@@ -92,7 +92,7 @@ MUTANTS: Final = (
         slip="tokens are not the password",
         breaks="etcd: changing a password ends the user's tokens",
         chosen_from="design",
-        likely=("test_what_ends_a_users_tokens",),
+        likely=("test_changes_that_invalidate_a_users_tokens",),
     ),
     Mutant(
         name="overtaken-login-gets-its-token",
@@ -102,7 +102,7 @@ MUTANTS: Final = (
         slip="the password was right when it was looked at",
         breaks="auth: a token is given only if users have not changed since the password was seen",
         chosen_from="design",
-        likely=("test_a_token_of_an_overtaken_login_is_not_stored",),
+        likely=("test_a_token_from_an_outdated_login_is_not_stored",),
     ),
     Mutant(
         name="compaction-open-to-any-user",
@@ -112,7 +112,7 @@ MUTANTS: Final = (
         slip="it is about keys, as the calls around it",
         breaks="auth: what concerns everybody's keys is done by root alone",
         chosen_from="design",
-        likely=("test_each_call_is_open_to_whom_it_should_be",),
+        likely=("test_each_route_has_the_expected_access_level",),
     ),
     Mutant(
         name="revocations-go-unnoticed",

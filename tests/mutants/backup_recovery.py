@@ -25,7 +25,7 @@ MUTANTS: Final = (
         slip="the names of the segments have shown that there is no gap",
         breaks="a rewind is exact or refused",
         chosen_from="code",
-        likely=("test_another_members_record_stands_in_for_a_damaged_one",),
+        likely=("test_another_members_segment_replaces_a_damaged_one",),
     ),
     Mutant(
         name="retention-counts-all-timelines",

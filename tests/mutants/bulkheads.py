@@ -25,7 +25,7 @@ MUTANTS: Final = (
         slip="all copies count against one limit",
         breaks="a tenant's downloads do not block a snapshot",
         chosen_from="code",
-        likely=("test_unread_backups_leave_places_for_snapshots_members_and_tenants",),
+        likely=("test_unread_backups_leave_slots_for_snapshots_members_and_tenants",),
     ),
     Mutant(
         name="bulkhead-etcd-has-no-wal-headroom",
@@ -55,7 +55,7 @@ MUTANTS: Final = (
         slip="only the total is compared",
         breaks="one tenant cannot use up a quota",
         chosen_from="code",
-        likely=("test_a_flood_of_requests_is_refused_and_leaves_room",),
+        likely=("test_a_flood_of_requests_is_refused_and_leaves_capacity_for_other_tenants",),
     ),
     Mutant(
         name="bulkhead-slices-go-to-the-same-tenant",

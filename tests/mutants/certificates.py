@@ -25,7 +25,7 @@ MUTANTS: Final = (
         slip="every certificate of the CA is taken to be alike",
         breaks="decision 0005: client ports refuse the certificate of a witness",
         chosen_from="code",
-        likely=("test_a_witness_gets_no_key_and_is_no_client",),
+        likely=("test_a_witness_gets_no_ca_key_and_cannot_act_as_a_client",),
     ),
     Mutant(
         name="enrollment-without-proof",

@@ -27,7 +27,7 @@ MUTANTS: Final = (
         slip="SQLite notices a changed database by itself",
         breaks="a schema cookie comes again with another schema",
         chosen_from="design",
-        likely=("test_a_column_that_was_taken_back_is_not_found_under_the_same_schema_cookie",),
+        likely=("test_a_rolled_back_column_is_not_found_under_the_same_schema_cookie",),
     ),
     Mutant(
         name="header-comes-again",
@@ -37,7 +37,7 @@ MUTANTS: Final = (
         slip="the number of frames already says which state it is",
         breaks="iChange never repeats in a node's life",
         chosen_from="design",
-        likely=("test_no_header_ever_comes_again",),
+        likely=("test_a_wal_index_header_never_recurs",),
     ),
     Mutant(
         name="newer-frames-hide-those-to-be-copied",
@@ -77,7 +77,7 @@ MUTANTS: Final = (
         slip="a checkpoint has run, so the WAL seems free",
         breaks="frames go only when the file has them",
         chosen_from="design",
-        likely=("test_under_constant_load_the_wal_keeps_what_came_during_the_checkpoint",),
+        likely=("test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint",),
     ),
     Mutant(
         name="wal-restarts-under-a-reader",
@@ -87,7 +87,7 @@ MUTANTS: Final = (
         slip="only the first read mark is asked",
         breaks="frames are not taken away under a reader",
         chosen_from="design",
-        likely=("test_a_reader_that_began_late_holds_the_wal_as_well",),
+        likely=("test_a_reader_that_began_late_also_blocks_the_restart",),
     ),
     Mutant(
         name="checkpoint-of-speculation",
@@ -113,7 +113,7 @@ MUTANTS: Final = (
         slip="a reader only delays it",
         breaks="the log is trimmed only once the file has what it said",
         chosen_from="design",
-        likely=("test_a_reader_of_the_file_keeps_it_as_it_is",),
+        likely=("test_a_reader_of_the_file_blocks_the_checkpoint",),
     ),
     Mutant(
         name="file-not-synced-at-the-end",
@@ -188,7 +188,7 @@ MUTANTS: Final = (
         slip="the rerun sets them anyway",
         breaks="rule 8: a batch that is run again starts from the same counters",
         chosen_from="design",
-        likely=("test_a_job_that_ends_the_transaction_costs_only_itself",),
+        likely=("test_a_job_that_ends_the_transaction_fails_alone",),
     ),
     Mutant(
         name="ended-transaction-continued",
@@ -202,7 +202,7 @@ MUTANTS: Final = (
         slip="a new transaction is begun for those that follow",
         breaks="rule 8: what ended the transaction took the earlier requests' effects along",
         chosen_from="design",
-        likely=("test_a_job_that_ends_the_transaction_costs_only_itself",),
+        likely=("test_a_job_that_ends_the_transaction_fails_alone",),
     ),
     Mutant(
         name="entry-limit-not-enforced",
@@ -291,7 +291,7 @@ MUTANTS: Final = (
         slip="a position is taken for a place",
         breaks="positions outlive the frames before them",
         chosen_from="code",
-        likely=("test_under_constant_load_the_wal_keeps_what_came_during_the_checkpoint",),
+        likely=("test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint",),
     ),
     Mutant(
         name="deferred-keys-wait-for-the-commit",
@@ -301,7 +301,7 @@ MUTANTS: Final = (
         slip="SQLite checks them anyway",
         breaks="rule 8: a failure at COMMIT has no culprit, so keys are due with each request",
         chosen_from="code",
-        likely=("test_deferred_foreign_keys_are_due_at_the_end_of_each_job",),
+        likely=("test_deferred_foreign_keys_are_checked_at_the_end_of_each_job",),
     ),
     Mutant(
         name="rollback-does-not-wait-for-readers",
@@ -321,7 +321,7 @@ MUTANTS: Final = (
         slip="what is injected is shown, as it is for a commit in one piece",
         breaks="a commit put in place in pieces is shown with the last, or never",
         chosen_from="design",
-        likely=("test_it_is_shown_with_its_last_pages",),
+        likely=("test_a_large_commit_becomes_visible_with_its_last_batch",),
     ),
     Mutant(
         name="superseded-pages-freed-under-a-reader",
@@ -331,7 +331,7 @@ MUTANTS: Final = (
         slip="whoever changes the WAL needs the write lock, and has it",
         breaks="pages are given up only when nobody reads before the frame that has them again",
         chosen_from="design",
-        likely=("test_the_wal_keeps_a_page_once_unless_somebody_needs_an_older_one",),
+        likely=("test_the_wal_keeps_one_image_per_page_unless_an_older_one_is_needed",),
     ),
     Mutant(
         name="parts-of-pages-read-unchecked",
@@ -341,7 +341,7 @@ MUTANTS: Final = (
         slip="SQLite reads whole pages",
         breaks="a page that is not what was written there is never read from the file",
         chosen_from="code",
-        likely=("test_so_it_is_in_long_values",),
+        likely=("test_flipped_bits_in_long_values_are_detected",),
     ),
     Mutant(
         name="page-under-a-checkpoint-counts-as-damaged",
@@ -351,7 +351,7 @@ MUTANTS: Final = (
         slip="whoever reads a page from the file knows that no checkpoint writes it",
         breaks="the first page is no damaged one while a checkpoint writes it",
         chosen_from="design",
-        likely=("test_they_can_be_opened_while_a_checkpoint_writes_the_first_page",),
+        likely=("test_connections_can_be_opened_while_a_checkpoint_writes_the_first_page",),
     ),
     Mutant(
         name="delta-on-another-page-is-data",
@@ -361,7 +361,7 @@ MUTANTS: Final = (
         slip="what decompresses to a whole page is one",
         breaks="a delta makes the page that was meant, or none",
         chosen_from="design",
-        likely=("test_a_delta_on_another_page_is_lost_and_never_data",),
+        likely=("test_a_delta_on_the_wrong_page_gives_a_lost_page",),
     ),
     Mutant(
         name="pages-under-deltas-not-saved",

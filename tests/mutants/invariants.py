@@ -21,7 +21,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "at most one leader per term; one durable vote per term (D 3.4)",
             (
                 "test_member_votes_once_a_term_even_across_a_crash",
-                "test_answer_counts_once_for_each_voter",
+                "test_vote_response_counts_once_for_each_voter",
                 "test_follower_acknowledges_and_votes_only_when_durable",
                 "test_raft_simulation",
             ),
@@ -89,7 +89,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "a read waits for the first commit of the term, and for a quorum round",
             (
-                "test_read_waits_for_a_quorum_that_answers_after_it",
+                "test_read_waits_for_a_quorum_that_responds_after_it",
                 "test_read_waits_for_the_first_commit_of_the_term",
                 "test_echo_confirms_only_the_reads_before_it",
                 "test_raft_simulation",
@@ -126,7 +126,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "a leader accepts no proposals during a transfer; a failed transfer times out (D 3.10)",
             (
                 "test_transfer_brings_a_lagging_member_up_to_date_first",
-                "test_transfer_to_a_dead_member_is_given_up",
+                "test_transfer_to_a_dead_member_times_out",
                 "test_raft_handover",
             ),
             ("proposals-during-a-transfer", "leadership-handed-to-a-lagging-member"),
@@ -145,8 +145,8 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "a member whose history diverges from the cluster's reports it and stops",
             (
-                "test_a_member_that_lost_committed_entries_hears_it_from_its_leader",
-                "test_who_has_committed_what_the_leader_lacks_says_so_at_its_first_append",
+                "test_a_member_that_lost_committed_entries_detects_it_from_a_heartbeat",
+                "test_a_member_with_commits_that_the_leader_lacks_stops_at_the_first_append",
                 "test_a_leader_survives_an_acknowledgement_beyond_its_log_and_names_the_sender",
             ),
         ),
@@ -165,14 +165,14 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             (
                 "test_any_flipped_byte_of_the_log_is_refused_or_harmless",
                 "test_a_flipped_byte_is_refused_or_was_never_written",
-                "test_a_file_of_any_shorter_length_is_refused",
+                "test_a_truncated_file_is_refused",
             ),
             ("every-damaged-tail-is-a-torn-one", "shorter-log-than-commit-accepted"),
         ),
         Invariant(
             "**Every batch is synced before the next is written**",
             (
-                "test_what_a_torn_batch_left_never_mixes_with_the_next_one",
+                "test_remains_of_a_torn_batch_never_mix_with_the_next_one",
                 "test_all_batches_of_one_call_cost_one_write_and_one_sync",
             ),
             ("torn-tail-erased-without-sync", "log-not-synced"),
@@ -222,7 +222,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "a format version above this program's raises `NewerFormat`",
             (
                 "test_a_newer_format_is_refused",
-                "test_a_sealed_file_of_the_very_next_version_is_refused",
+                "test_a_checksummed_file_of_the_next_version_is_refused",
                 "test_newer_segments_are_refused",
             ),
             ("newer-format-read-anyway",),
@@ -231,14 +231,14 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "**No written sector is all zeros.**",
             (
                 "test_a_batch_that_lost_any_of_its_sectors_is_torn",
-                "test_no_single_damaged_byte_makes_a_whole_batch_look_torn",
+                "test_no_single_damaged_byte_makes_a_complete_batch_look_torn",
             ),
         ),
         Invariant(
             "The log is restarted after the manifest",
             (
-                "test_a_log_that_disagrees_with_the_manifest_is_begun_anew",
-                "test_a_log_that_contradicts_the_manifest_in_what_was_committed_is_refused",
+                "test_a_log_that_disagrees_with_the_manifest_is_restarted",
+                "test_a_log_that_contradicts_the_manifest_in_a_committed_entry_is_refused",
             ),
             ("log-of-another-term-kept-behind-a-snapshot",),
         ),
@@ -254,7 +254,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "A wal-index header never recurs",
-            ("test_no_header_ever_comes_again",),
+            ("test_a_wal_index_header_never_recurs",),
             ("header-comes-again",),
         ),
         Invariant(
@@ -270,8 +270,8 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "A commit that is injected in several batches becomes visible with the last one",
             (
-                "test_it_is_shown_with_its_last_pages",
-                "test_who_goes_on_to_write_has_none_of_what_never_ended",
+                "test_a_large_commit_becomes_visible_with_its_last_batch",
+                "test_a_later_write_discards_an_unfinished_large_commit",
             ),
             ("commit-shown-before-its-last-part",),
         ),
@@ -295,27 +295,27 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "A superseded page image is freed only when no read or checkpoint can need it",
-            ("test_the_wal_keeps_a_page_once_unless_somebody_needs_an_older_one",),
+            ("test_the_wal_keeps_one_image_per_page_unless_an_older_one_is_needed",),
             ("superseded-pages-freed-under-a-reader",),
         ),
         Invariant(
             "WAL positions stay valid when earlier frames are dropped",
-            ("test_under_constant_load_the_wal_keeps_what_came_during_the_checkpoint",),
+            ("test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint",),
             ("frames-sought-where-they-were-before-the-wal-began-anew",),
         ),
         Invariant(
             "The wal-index is in the heap, and no -wal, -shm or journal file exists",
-            ("test_the_index_lives_in_the_heap", "test_what_another_program_left_is_refused"),
+            ("test_the_index_lives_in_the_heap", "test_journal_files_of_another_program_are_refused"),
         ),
         Invariant(
             "The database file is opened only through SQLite",
-            ("test_no_source_does_what_would_undermine_the_locks",),
+            ("test_the_sources_do_not_undermine_the_locks",),
         ),
         Invariant(
             "The wal-index header and entries equal those that SQLite would write",
             (
-                "test_our_header_is_the_one_that_sqlite_would_write",
-                "test_our_index_entries_are_the_ones_that_sqlite_would_make",
+                "test_the_wal_index_header_matches_sqlites",
+                "test_the_wal_index_entries_match_sqlites",
                 "test_the_wal_index_grows_past_two_regions",
             ),
             ("first-region-one-frame-shorter",),
@@ -327,26 +327,26 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "A page that does not match its checksum is never returned from the file",
             (
-                "test_with_checksums_every_flipped_bit_is_noticed",
-                "test_so_it_is_in_long_values",
-                "test_pages_in_each_others_place_are_noticed",
+                "test_with_checksums_every_flipped_bit_is_detected",
+                "test_flipped_bits_in_long_values_are_detected",
+                "test_swapped_pages_are_detected",
             ),
             ("parts-of-pages-read-unchecked",),
         ),
         Invariant(
             "The first page is not reported as damaged while a checkpoint writes it",
-            ("test_they_can_be_opened_while_a_checkpoint_writes_the_first_page",),
+            ("test_connections_can_be_opened_while_a_checkpoint_writes_the_first_page",),
             ("page-under-a-checkpoint-counts-as-damaged",),
         ),
         Invariant(
             "A delta produces the intended page or none",
             (
-                "test_deltas_are_small_and_make_the_same_pages",
-                "test_a_delta_on_another_page_is_lost_and_never_data",
+                "test_deltas_are_small_and_produce_the_same_pages",
+                "test_a_delta_on_the_wrong_page_gives_a_lost_page",
             ),
             ("delta-on-another-page-is-data",),
         ),
-        Invariant("All members start from identical bytes", ("test_genesis_never_changes",)),
+        Invariant("All members start from identical bytes", ("test_the_initial_image_never_changes",)),
     ),
     "sqlite": (
         Invariant(
@@ -368,13 +368,13 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             (
                 "test_sqlite_lost_schema",
                 "test_a_rollback_interrupts_readers_and_waits_for_them",
-                "test_a_reader_that_can_not_be_interrupted_blocks_the_rollback",
+                "test_a_reader_that_cannot_be_interrupted_blocks_the_rollback",
             ),
             ("connections-survive-a-rollback", "rollback-does-not-wait-for-readers"),
         ),
         Invariant(
             "Only committed frames are checkpointed, up to the given position",
-            ("test_speculation_never_reaches_the_file", "test_what_is_committed_later_stays_out"),
+            ("test_speculation_never_reaches_the_file", "test_later_commits_stay_out_of_the_checkpoint"),
             ("checkpoint-of-speculation",),
         ),
         Invariant(
@@ -382,7 +382,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             (
                 "test_pages_are_saved_before_the_first_one_is_written",
                 "test_the_file_is_synced_even_if_frames_arrive_meanwhile",
-                "test_pages_that_can_not_be_saved_leave_the_file_alone",
+                "test_a_failure_to_save_undo_pages_leaves_the_file_unchanged",
             ),
             (
                 "file-not-synced-at-the-end",
@@ -396,7 +396,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             (
                 "test_a_batch_without_changes_has_no_pages",
                 "test_a_refused_job_is_undone_alone",
-                "test_a_job_that_ends_the_transaction_costs_only_itself",
+                "test_a_job_that_ends_the_transaction_fails_alone",
             ),
             (
                 "counters-stay-when-a-request-is-undone",
@@ -438,7 +438,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "A long read keeps its snapshot, and verifies every page that it reads",
             (
-                "test_a_scan_keeps_its_snapshot_while_others_write_and_save",
+                "test_a_scan_keeps_its_snapshot_during_writes_and_checkpoints",
                 "test_damage_between_two_scans_is_found_by_the_second",
             ),
         ),

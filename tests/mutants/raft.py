@@ -227,7 +227,7 @@ MUTANTS: Final = (
         breaks="a write report counts only in the term it was ordered in",
         chosen_from="code",
         likely=(
-            "test_write_report_of_an_earlier_term_says_nothing_about_an_entry_that_came_again",
+            "test_write_report_of_an_earlier_term_does_not_cover_a_resent_entry",
         ),
     ),
     Mutant(
@@ -238,7 +238,7 @@ MUTANTS: Final = (
         slip="a quorum has them, so they may be applied",
         breaks="entries are durable here before they are applied (asynchronous storage)",
         chosen_from="code",
-        likely=("test_application_waits_for_the_member_s_own_disk",),
+        likely=("test_applying_waits_for_the_members_own_disk",),
     ),
     Mutant(
         name="joint-majority-off-by-one",
@@ -248,7 +248,7 @@ MUTANTS: Final = (
         slip="the middle is taken for the majority",
         breaks="half of an even number of voters is no majority",
         chosen_from="code",
-        likely=("test_answers_of_learners_confirm_no_read",),
+        likely=("test_responses_of_learners_confirm_no_read",),
     ),
     Mutant(
         name="majority-off-by-one",
@@ -288,7 +288,7 @@ MUTANTS: Final = (
         slip="every later term is respected",
         breaks="Raft 4.2.3: a removed or partitioned member does not disturb a working leader",
         chosen_from="code",
-        likely=("test_candidate_with_a_good_log_does_not_depose_a_leader_that_is_heard",),
+        likely=("test_up_to_date_candidate_does_not_depose_an_active_leader",),
     ),
     Mutant(
         name="quorum-check-never-forgets",

@@ -47,7 +47,7 @@ MUTANTS: Final = (
         slip="a restore runs no statement, so there seems to be nothing to record",
         breaks="a feed never skips a change",
         chosen_from="design",
-        likely=("test_a_feed_is_told_to_reread_after_a_restore_and_goes_on",),
+        likely=("test_a_feed_reports_reread_after_a_restore_and_continues",),
     ),
     Mutant(
         name="restore-trusts-the-records",

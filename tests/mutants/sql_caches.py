@@ -37,6 +37,6 @@ MUTANTS: Final = (
         slip="the database's version seems to be enough",
         breaks="data_version changes only with other connections' commits",
         chosen_from="design",
-        likely=("test_data_version_tells_only_of_commits_by_other_connections", _PROGRAMS),
+        likely=("test_data_version_changes_only_with_commits_by_other_connections", _PROGRAMS),
     ),
 )

@@ -45,6 +45,6 @@ MUTANTS: Final = (
         slip="users cannot write pages, so they seem unable to cause SQLITE_CORRUPT",
         breaks="an error of one statement never ends the server",
         chosen_from="design",
-        likely=("test_an_index_that_a_user_has_spoiled_fails_only_statements",),
+        likely=("test_an_index_that_a_user_made_inconsistent_fails_only_statements",),
     ),
 )

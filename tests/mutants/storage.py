@@ -95,7 +95,7 @@ MUTANTS: Final = (
         slip="the next batch's sync will do",
         breaks="rule 12: a torn tail never mixes with the batch after it",
         chosen_from="design",
-        likely=("test_what_a_torn_batch_left_never_mixes_with_the_next_one",),
+        likely=("test_remains_of_a_torn_batch_never_mix_with_the_next_one",),
     ),
     Mutant(
         name="shorter-log-than-commit-accepted",
@@ -145,7 +145,7 @@ MUTANTS: Final = (
         slip="the next version will surely be compatible",
         breaks="rule 12: a newer format is refused, unchanged",
         chosen_from="design",
-        likely=("test_a_sealed_file_of_the_very_next_version_is_refused",),
+        likely=("test_a_checksummed_file_of_the_next_version_is_refused",),
     ),
     Mutant(
         name="second-vote-in-a-term-stored",
@@ -229,7 +229,7 @@ MUTANTS: Final = (
         breaks="what a start has read survives a later power cut",
         chosen_from="code",
         likely=(
-            "test_a_small_file_that_a_start_has_found_survives_a_power_cut",
+            "test_a_state_file_read_at_startup_survives_a_power_cut",
             "test_an_installation_survives_a_kill_and_a_power_cut_at_any_two_operations",
         ),
     ),
@@ -261,7 +261,7 @@ MUTANTS: Final = (
         slip="the bytes of a page do not change unless it is written",
         breaks="a page that a failed sync lost is not reported as damaged",
         chosen_from="code",
-        likely=("test_no_checksum_is_learned_from_a_page_that_an_unfinished_checkpoint_wrote",),
+        likely=("test_no_checksum_is_computed_from_a_page_that_an_unfinished_checkpoint_wrote",),
     ),
     Mutant(
         name="missing-pages-read-as-zeros",
@@ -271,7 +271,7 @@ MUTANTS: Final = (
         slip="a short read is SQLite's concern",
         breaks="every byte that is served or saved was verified",
         chosen_from="code",
-        likely=("test_pages_that_are_cut_off_the_open_file_are_not_read_as_zeros",),
+        likely=("test_pages_truncated_from_the_open_file_are_not_read_as_zeros",),
     ),
     Mutant(
         name="several-pages-read-unverified",
