@@ -163,12 +163,14 @@ def next_bootstrap_step(
     if not roster.may_create_cluster:
         return WaitAndRetry(
             "this server founds no cluster, as with --initial-cluster-state=existing, and no "
-            f"member of one lets it in: {_format_unreachable(unreachable) or 'all are as new as this one'}"
+            "member of one lets it in: "
+            f"{_format_unreachable(unreachable) or 'all are as new as this one'}"
         )
     if unreachable:
         return WaitAndRetry(
             f"a cluster is founded once all of --initial-cluster are there; missing: "
-            f"{_format_unreachable(unreachable)}; start them with the same --initial-cluster and --token"
+            f"{_format_unreachable(unreachable)}; start them with the same --initial-cluster "
+            "and --token"
         )
     candidates = {name: one for name, one in replies.items() if isinstance(one, BootstrapCandidate)}
     others = [name for name, one in candidates.items() if one.roster_digest != own.roster_digest]

@@ -35,9 +35,13 @@ TRUST_STEP, REISSUE_STEP, FINISH_STEP = ROTATION_STEPS = ("trust", "reissue", "f
 CONFLICT_ATTEMPTS: Final = 8
 CONFLICT_BACKOFF_S: Final = 0.5
 REMEDY_BY_FAILURE: Final = {
-    EnrollmentFailure.UNREACHABLE: "start it, or run `dqlite-py member remove {name}` if it is lost",
+    EnrollmentFailure.UNREACHABLE: (
+        "start it, or run `dqlite-py member remove {name}` if it is lost"
+    ),
     EnrollmentFailure.UNSUPPORTED: "upgrade every member with install.sh first",
-    EnrollmentFailure.WRONG_TOKEN: "complete `dqlite-py token rotate` on every member and restart it",
+    EnrollmentFailure.WRONG_TOKEN: (
+        "complete `dqlite-py token rotate` on every member and restart it"
+    ),
     EnrollmentFailure.REFUSED: "run install.sh again on {name}",
 }
 

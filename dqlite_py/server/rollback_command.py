@@ -125,8 +125,8 @@ def _describe_data(
     source: str, manifest: SnapshotManifest, staged: StagedDatabases
 ) -> Iterator[str]:
     yield (
-        f"Restored from {source}: the state of {format_utc(manifest.origin.unix_time_s)}, at revision "
-        f"{manifest.revision}."
+        f"Restored from {source}: the state of {format_utc(manifest.origin.unix_time_s)}, "
+        f"at revision {manifest.revision}."
     )
     if staged.revision > manifest.revision:
         yield (
@@ -144,6 +144,6 @@ def _describe_cluster(
     if others:
         yield f"No longer members: {', '.join(map(member_label, others))}."
     yield (
-        f"The previous data is kept in {datadir.path}/{saved_name}. Delete it when you no longer need "
-        "it."
+        f"The previous data is kept in {datadir.path}/{saved_name}. "
+        "Delete it when you no longer need it."
     )

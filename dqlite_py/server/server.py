@@ -239,7 +239,7 @@ class Server:
             flush_by_s = asyncio.get_running_loop().time() + ARCHIVE_FLUSH_DEADLINE_S
             if stopping.done():
                 await self._transfer_leadership()
-            self._watch_task.cancel()  # ends the watch streams, which would outlast the grace period
+            self._watch_task.cancel()  # ends the watch streams, which outlast the grace period
             self.services.feeds.stop()  # ends the change feeds, for the same reason
             await self._ports.close(STOP_GRACE_S)
             await self.services.flush_backups(flush_by_s - asyncio.get_running_loop().time())
@@ -326,8 +326,8 @@ class Server:
         knows_others = join.server or len(join.initial_cluster) > 1
         how = "again" if knows_others else "with --server and --token"
         return (
-            f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, move {directory} away and "
-            f"start it {how}"
+            f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, "
+            f"move {directory} away and start it {how}"
         )
 
     async def _transfer_leadership(self) -> None:

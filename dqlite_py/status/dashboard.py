@@ -360,13 +360,14 @@ class ClusterDashboard:
         recent = self._sync_ms(report)
         if recent is not None and recent > SLOW_FSYNC_MS:
             yield (
-                f"its disk takes {format_measurement(recent)} ms for a write: see what else writes there, "
-                "or give it a better one"
+                f"its disk takes {format_measurement(recent)} ms for a write: "
+                "see what else writes there, or give it a better one"
             )
         if self._has_clock_skew(report):
             apart_s = report.wall_s - self._own.wall_s
             yield (
-                f"its clock is {format_duration(abs(apart_s))} {'ahead' if apart_s > 0 else 'behind'}: "
+                f"its clock is {format_duration(abs(apart_s))} "
+                f"{'ahead' if apart_s > 0 else 'behind'}: "
                 "set up NTP on it, for certificates and schedules go by the clock"
             )
 
@@ -390,8 +391,8 @@ def _capacity_warnings(report: MemberReport) -> Iterator[str]:
     max_files = report.current.get("files_most") or 0
     if 0 < USAGE_WARNING_RATIO * max_files < files:
         yield (
-            f"{format_count(files)} of {format_count(max_files)} files are open: raise `LimitNOFILE`, or see "
-            "who opens so many connections"
+            f"{format_count(files)} of {format_count(max_files)} files are open: "
+            "raise `LimitNOFILE`, or see who opens so many connections"
         )
 
 

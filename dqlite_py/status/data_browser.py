@@ -86,8 +86,8 @@ class DataBrowser:
     async def list_keys(self, call: CallContext, params: UrlParams) -> Any:
         """Return one page of the keys that start with "prefix" and sort after the key "after"."""
         prefix, after = params.get("prefix", ""), _decode_key(params.get("after", ""))
-        sql = f"{TEXT_KEYS_SQL if prefix else TEXT_KEYS_SQL + BINARY_KEYS_SQL} LIMIT {ROWS_PER_PAGE + 1}"
-        sql = sql.format(value=_truncated_column_sql("value"))
+        select = TEXT_KEYS_SQL if prefix else TEXT_KEYS_SQL + BINARY_KEYS_SQL
+        sql = f"{select} LIMIT {ROWS_PER_PAGE + 1}".format(value=_truncated_column_sql("value"))
         given = (prefix, after, prefix + MAX_CODE_POINT if prefix else b"")
         _, rows = await self._read(call, "etcd", sql, *given)
         entries = [

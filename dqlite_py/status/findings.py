@@ -294,7 +294,8 @@ def _is_available(now: ClusterView, member: rpc_pb2.Member) -> bool:
 
 def _different_clusters_finding(now: ClusterView, clusters: Sequence[int]) -> Finding:
     parts = "; ".join(
-        f"{_names_with_addresses(now, _filter_by_cluster(now, cluster_id).reports)} of {cluster_id:x}"
+        f"{_names_with_addresses(now, _filter_by_cluster(now, cluster_id).reports)} "
+        f"of {cluster_id:x}"
         for cluster_id in clusters
     )
     return Finding(
@@ -349,8 +350,9 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
     ):
         # Members notice within an election timeout that a leader or a quorum is gone.
         yield Finding(
-            f"{member_name(now, known)} leads, though clients reach {len(voters) - len(unreachable)} of "
-            f"{len(voters)} voters only: see the logs of the others",
+            f"{member_name(now, known)} leads, though clients reach "
+            f"{len(voters) - len(unreachable)} of {len(voters)} voters only: "
+            "see the logs of the others",
             is_transient=True,
         )
 
@@ -456,13 +458,15 @@ def _behind(before: ClusterView, now: ClusterView) -> Iterator[Finding]:
         if report.status.raftAppliedIndex < goal:
             kind = "a learner, " if report.status.isLearner else ""
             yield Finding(
-                f"{name} is {kind}{missing} entries behind: {_catch_up_estimate(before, now, report)}",
+                f"{name} is {kind}{missing} entries behind: "
+                f"{_catch_up_estimate(before, now, report)}",
                 is_transient=True,
             )
         elif report.status.isLearner and not now.is_permanent_learner(report.member_id):
             yield Finding(
                 f"{name} is a learner and has caught up: `dqlite-py member promote "
-                f"{report.member_id:x}` makes it a voter, unless it is about to become one by itself",
+                f"{report.member_id:x}` makes it a voter, "
+                "unless it is about to become one by itself",
                 is_transient=True,
             )
 
@@ -541,8 +545,8 @@ def _unconnected(now: ClusterView) -> Iterator[Finding]:
             continue
         if member.isWitness:
             yield Finding(
-                f"{member_name(now, member.ID)} ({_joined(member.peerURLs)}), the witness, is gone: no "
-                "server may be lost until it is back: "
+                f"{member_name(now, member.ID)} ({_joined(member.peerURLs)}), the witness, "
+                "is gone: no server may be lost until it is back: "
                 + _remedy_with_removal("start it", now, member, " and let another witness join"),
                 is_transient=True,
                 is_about_other_member=True,
@@ -568,7 +572,8 @@ def _high_rtt(now: ClusterView) -> Iterator[Finding]:
     farthest = max(wanted_ms, key=wanted_ms.__getitem__, default=0)
     if wanted_ms and wanted_ms[farthest]:
         yield Finding(
-            f"{member_name(now, farthest)} is too far from other members for their election timeout: "
+            f"{member_name(now, farthest)} is too far from other members "
+            "for their election timeout: "
             f"start all members with --election-timeout={wanted_ms[farthest]}"
         )
 

@@ -66,8 +66,8 @@ NO_COMMIT_MESSAGE: Final = (
     "the dump begins a transaction but has no COMMIT, so it may be truncated. Nothing was loaded"
 )
 STATEMENT_TOO_LONG_MESSAGE: Final = (
-    f"a statement of the dump is longer than {MAX_DUMP_STATEMENT_BYTES >> 20} MiB, or a quote is not "
-    "closed. Nothing was loaded"
+    f"a statement of the dump is longer than {MAX_DUMP_STATEMENT_BYTES >> 20} MiB, or a quote is "
+    "not closed. Nothing was loaded"
 )
 MEMORY_LIMIT_MESSAGE: Final = (
     "a statement of the dump needs more than half of --sql-memory-limit, or a quote is not closed. "

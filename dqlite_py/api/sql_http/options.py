@@ -140,7 +140,10 @@ def _check_values(params: Mapping[str, str]) -> None:
     if "freshness_strict" in params and "freshness" not in params:
         raise GrpcError(Code.INVALID_ARGUMENT, "freshness_strict needs a limit: add freshness=1s")
     if "raft_index" in params and params.get("database") == KEYSPACE_DATABASE:
-        text = f"raft_index is not supported for the database {KEYSPACE_DATABASE}: remove it from the URL"
+        text = (
+            f"raft_index is not supported for the database {KEYSPACE_DATABASE}: "
+            "remove it from the URL"
+        )
         raise GrpcError(Code.INVALID_ARGUMENT, text)
 
 

@@ -229,8 +229,8 @@ class ResultsWriter:
         text = strip_error_prefix(refused.text)
         in_flight_end = self._count + self.writes_in_flight if is_unknown else 0
         while self._count < max(count, 1):
-            message = f"{OUTCOME_UNKNOWN_MESSAGE if self._count < in_flight_end else NOT_RUN_MESSAGE}: {text}"
-            await self.add_result(self.error_fields(message if is_unknown else text))
+            prefix = OUTCOME_UNKNOWN_MESSAGE if self._count < in_flight_end else NOT_RUN_MESSAGE
+            await self.add_result(self.error_fields(f"{prefix}: {text}" if is_unknown else text))
         await self.end()
 
     def error_fields(self, text: str) -> dict[str, Any]:

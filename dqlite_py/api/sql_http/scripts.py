@@ -59,7 +59,10 @@ LEFT_OPEN_MESSAGE: Final = (
 )
 ROLLED_BACK_MESSAGE: Final = "rolled back, because the transaction failed: {0}"
 URL_TRANSACTION_MESSAGE: Final = "{0}: remove {1} from the request, or `transaction` from its URL"
-RESULTS_TOO_LARGE_MESSAGE: Final = f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: ask for fewer rows"
+RESULTS_TOO_LARGE_MESSAGE: Final = (
+    f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: "
+    "ask for fewer rows"
+)
 DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
 CANNOT_QUALIFY_MESSAGE: Final = (
     "the leader runs an older version without qualify_columns: upgrade it, or remove the option"

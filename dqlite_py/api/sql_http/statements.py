@@ -21,7 +21,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sqlite.user.change_log import is_change_log_pragma
-from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database as refusal_by_new
+from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
 from dqlite_py.sqlite.user.statements import SQLITE_FULL, SQLITE_TOOBIG
 from dqlite_py.sqltext import statement_pattern
 
@@ -428,7 +428,7 @@ def dry_run_on_empty_database(
     else:
         statements, reads = request.statements, False
     deadline_s = time.perf_counter() + DRY_RUN_TIMEOUT_S
-    refusal = refusal_by_new(
+    refusal = dry_run_on_empty_database(
         ((statement.sql, values.decode_parameters(statement)) for statement in statements),
         lambda: time.perf_counter() > deadline_s,
         values.decode_connection_state(request.connection),
