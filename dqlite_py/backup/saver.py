@@ -48,8 +48,8 @@ def _write(
         kept_bytes = SMALLEST_FLOORS.temporary_bytes
         if free_bytes < size_bytes + kept_bytes:
             raise SnapshotRefused(
-                reason=f"{directory} has no room: {free_bytes} bytes are free, but a snapshot needs "
-                f"up to {size_bytes} and leaves {kept_bytes >> 20} MiB free"
+                reason=f"{directory} has no room: {free_bytes} bytes are free, but a snapshot "
+                f"needs up to {size_bytes} and leaves {kept_bytes >> 20} MiB free"
             )
     return snapshot_file.write_snapshot(path, origin, sources, tick, recipients)
 

@@ -581,8 +581,8 @@ class SnapshotFileReader:
 
         if prefix.startswith(_BOLT_MAGIC, _BOLT_MAGIC_OFFSET):
             raise self._refused(
-                f"it is a file of etcd's: `dqlite-py import etcd {self.path} NEW{SNAPSHOT_SUFFIX}` makes "
-                "a snapshot for these servers of it"
+                f"it is a file of etcd's: `dqlite-py import etcd {self.path} "
+                f"NEW{SNAPSHOT_SUFFIX}` makes a snapshot for these servers of it"
             )
         is_bare = prefix.startswith(SQLITE_MAGIC)
         if is_bare and (self.is_encrypted or s3.is_s3_url(self.path)):

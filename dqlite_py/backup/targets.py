@@ -55,7 +55,8 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
     if target.timeline is not None:
         if target.timeline not in inventory.timelines:
             raise SnapshotRefused(
-                reason=f"{location} has no timeline {target.timeline:x}. It has {_format_timelines(timelines)}"
+                reason=f"{location} has no timeline {target.timeline:x}. "
+                f"It has {_format_timelines(timelines)}"
             )
         return inventory.timelines[target.timeline]
     if len(timelines) == 1:
@@ -75,8 +76,8 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
             )
     if len(candidates) > 1:
         raise SnapshotRefused(
-            reason=f"{location} has backups of several clusters: {_format_timelines(candidates)}. Choose one "
-            "with --timeline (for a server: --restore-timeline)"
+            reason=f"{location} has backups of several clusters: {_format_timelines(candidates)}. "
+            "Choose one with --timeline (for a server: --restore-timeline)"
         )
     return candidates[0]
 

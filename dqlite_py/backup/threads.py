@@ -24,7 +24,8 @@ async def run_in_backup_thread(
 
     ``work`` receives a function to call as it makes progress, which raises SnapshotRefused once
     the caller has been cancelled. The work is abandoned with SnapshotRefused if it does not call
-    that function for ``write_stall_timeout_s``. Any error other than a DqliteError becomes SnapshotRefused.
+    that function for ``stall_timeout_s``. Any error other than a DqliteError becomes
+    SnapshotRefused.
     """
     is_wanted, ticks = True, 0
 

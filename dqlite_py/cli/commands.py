@@ -19,7 +19,7 @@ COMMANDS = {
     "demo": ("dqlite_py.cli.demo.tour", "Start three servers here and show what they do."),
     "export": ("dqlite_py.cli.transfer:export_command", "Write a snapshot for k3s or etcd."),
     "import": ("dqlite_py.cli.transfer:import_command", "Import from k3s, etcd or MicroK8s."),
-    "leader": ("dqlite_py.cli.members:leader", "Move leadership."),
+    "leader": ("dqlite_py.cli.members:leader_command", "Move leadership."),
     "manual": ("dqlite_py.cli.manual:manual", "Write the manual pages of all commands."),
     "member": ("dqlite_py.cli.members", "List, add, update, remove and promote members."),
     "server": ("dqlite_py.cli.server", "Run a server."),

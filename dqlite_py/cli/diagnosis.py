@@ -147,8 +147,8 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
         if _is_default_local(target) and _is_witness_here():
             return FailureDiagnosis(
                 "a witness runs on this machine, and serves no clients",
-                f"name a server with --endpoints; http://localhost:{DEFAULT_METRICS_PORT}/health says how "
-                "the witness is",
+                f"name a server with --endpoints; http://localhost:{DEFAULT_METRICS_PORT}/health "
+                "says how the witness is",
             )
         return FailureDiagnosis(
             CONNECTION_REFUSED_REASON, "start the server, or name its client port with --endpoints"

@@ -127,7 +127,7 @@ class ServerTarget:
             except DqliteError as error:
                 raise CallRefused(str(error)) from None
         dial = blocking_dialer(context, is_unix=self.is_unix)
-        # ``diagnose_connection`` diagnoses failures, and names flags instead of the driver's settings.
+        # ``diagnosis`` explains failures in terms of flags instead of the driver's settings.
         return GrpcTransport(self.address, dial, secure=context is not None, diagnose=False)
 
     def _fetch_certificate(self, context: ssl.SSLContext, files: TlsFiles) -> tuple[bytes, str]:

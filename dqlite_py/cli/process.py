@@ -25,7 +25,7 @@ from dqlite_py.journal.datadir import DataDir
 from dqlite_py.loop.throttle import TENANT_THROTTLE
 from dqlite_py.server.backup_checks import probe_destinations, require_valid_backup_settings
 from dqlite_py.server.server import ARCHIVE_FLUSH_DEADLINE_S, HostProgram, Server
-from dqlite_py.server.server import run_server as run_until
+from dqlite_py.server.server import run_server as serve_until_stopped
 from dqlite_py.server.startup import join_as_witness, reset_cluster
 from dqlite_py.sql.watchdog import is_any_statement_running, run_watchdog
 from dqlite_py.system import memory, open_files
@@ -119,7 +119,7 @@ def read_settings_file(path: str) -> dict[str, Any]:
 async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     """Run a server that owns this process, until SIGTERM or SIGINT.
 
-    The result and the errors are those of ``run_until``.
+    The result and the errors are those of ``serve_until_stopped``.
     """
     _free_import_state()
     gc.freeze()  # exclude the imported objects from garbage collection
@@ -139,7 +139,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
         task.add_done_callback(_log_failure)
     try:
         with run_watchdog(config.limits.sql_memory_bytes, owns_process=True):
-            return await run_until(process.stop, config, process.host)
+            return await serve_until_stopped(process.stop, config, process.host)
     finally:
         for task in tasks:
             task.cancel()

@@ -35,9 +35,15 @@ from dqlite_py.system.tls.self_signed import replace_files
 RETRY_DELAY_S: Final = 1.0
 MAX_JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
 ADVICE_BY_FAILURE: Final = {
-    EnrollmentFailure.UNREACHABLE: "start that server, or name others as well with --server URL,URL",
-    EnrollmentFailure.WRONG_TOKEN: "`dqlite-py token --data-dir DIR` on a server prints the current token",
-    EnrollmentFailure.UNSUPPORTED: "check the token, and upgrade that server or copy its ca.crt and ca.key",
+    EnrollmentFailure.UNREACHABLE: (
+        "start that server, or name others as well with --server URL,URL"
+    ),
+    EnrollmentFailure.WRONG_TOKEN: (
+        "`dqlite-py token --data-dir DIR` on a server prints the current token"
+    ),
+    EnrollmentFailure.UNSUPPORTED: (
+        "check the token, and upgrade that server or copy its ca.crt and ca.key"
+    ),
     EnrollmentFailure.REFUSED: "correct that on the server, and run this again",
 }
 

@@ -429,7 +429,8 @@ class MaintenanceConfig:
         "auto-compaction-mode",
         parsing.choice_parser((PERIODIC_COMPACTION, REVISION_COMPACTION)),
         PERIODIC_COMPACTION,
-        f"{PERIODIC_COMPACTION}: keep the history of a time; {REVISION_COMPACTION}: keep so many revisions.",
+        f"{PERIODIC_COMPACTION}: keep the history of a time; "
+        f"{REVISION_COMPACTION}: keep so many revisions.",
     )
     retention: str = setting(
         RETENTION_FLAG,
