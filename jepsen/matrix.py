@@ -269,9 +269,15 @@ def summary(outcomes: Iterable[Mapping[str, Any]]) -> str:
     for each in ran:
         counted, available = each["operations"], each["availability"]
         cells_of_row = [
-            *(each["workload"], each["nemesis"], each["verdict"], counted["total"]),
-            *(counted["ok"], counted["fail"], counted["info"]),
-            *(available.get("ok_share_during_faults"), available.get("recovery_median_s")),
+            each["workload"],
+            each["nemesis"],
+            each["verdict"],
+            counted["total"],
+            counted["ok"],
+            counted["fail"],
+            counted["info"],
+            available.get("ok_share_during_faults"),
+            available.get("recovery_median_s"),
             available.get("recovery_max_s"),
         ]
         rows.append("| " + " | ".join("" if c is None else str(c) for c in cells_of_row) + " |")

@@ -163,7 +163,10 @@ class Run:
         with (
             HistoryWriter(str(self.directory / "history.jsonl")) as history,
             Cluster(
-                *(server, network, self._ledger, members),
+                server,
+                network,
+                self._ledger,
+                members,
                 settings=settings,
                 prepare=equipment.prepare,
             ) as cluster,
@@ -213,7 +216,10 @@ class Run:
     def _drive(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
         sessions = [
             Session(
-                *(number, self.options.clients, cluster, history),
+                number,
+                self.options.clients,
+                cluster,
+                history,
                 Random(self._random.random()),
                 self._stopping,
             )

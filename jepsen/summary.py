@@ -31,8 +31,16 @@ and processes started (one that was killed is not ready yet), to the first answe
 after it.
 """
 AVAILABILITY_COLUMNS = (
-    *("nemesis", "cells", "operations", "faults", "ok in faults", "answered in faults"),
-    *("ok otherwise", "recovery, median s", "95 % s", "worst s"),
+    "nemesis",
+    "cells",
+    "operations",
+    "faults",
+    "ok in faults",
+    "answered in faults",
+    "ok otherwise",
+    "recovery, median s",
+    "95 % s",
+    "worst s",
 )
 
 

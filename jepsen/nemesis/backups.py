@@ -123,8 +123,19 @@ class StaleSnapshot(IsolatedLeader):
 
 
 FAULTS = (
-    *(KillOne, KillMajority, KillAll, OrderlyStop, IsolatedLeader, DeposedLeader, Halves, OneWay),
-    *(StaleSnapshot, MemberChurn, MemberChurn, Reset, RestoreDirectory),
+    KillOne,
+    KillMajority,
+    KillAll,
+    OrderlyStop,
+    IsolatedLeader,
+    DeposedLeader,
+    Halves,
+    OneWay,
+    StaleSnapshot,
+    MemberChurn,
+    MemberChurn,
+    Reset,
+    RestoreDirectory,
 )
 
 

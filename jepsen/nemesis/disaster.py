@@ -63,8 +63,13 @@ class Restore(Nemesis):
         founder.address.data_dir.rmdir()
         flags = [f"--bump-revision={BUMP}", "--mark-compacted"] * (self.random.random() < 0.5)
         dqlite_py(
-            *("snapshot", "restore", self._file, f"--data-dir={founder.address.data_dir}"),
-            *(f"--name={founder.name}", f"--token={SECRET}", *flags),
+            "snapshot",
+            "restore",
+            self._file,
+            f"--data-dir={founder.address.data_dir}",
+            f"--name={founder.name}",
+            f"--token={SECRET}",
+            *flags,
             f"--initial-advertise-peer-urls={founder.address.peer_url}",
         )
         self.record(CUT, {"last": last, "had": self._had})

@@ -15,8 +15,17 @@ from jepsen.nodes.cluster import Cluster
 from jepsen.nodes.equipment import Equipment, Needs
 
 KINDS = (
-    *(KillOne, KillMajority, KillAll, PauseLeader, PauseAny, IsolatedLeader, Halves, OneWay),
-    *(Slow, MoveLeader, CompactionStorm),
+    KillOne,
+    KillMajority,
+    KillAll,
+    PauseLeader,
+    PauseAny,
+    IsolatedLeader,
+    Halves,
+    OneWay,
+    Slow,
+    MoveLeader,
+    CompactionStorm,
 )
 SNAPSHOT_COUNT = 200
 

@@ -121,7 +121,13 @@ class Namespaces:
         for name in self._hosts:
             chain = "\n".join(rules.get(name, []))
             run(
-                *("ip", "netns", "exec", self._namespace(name), "nft", "-f", "-"),
+                "ip",
+                "netns",
+                "exec",
+                self._namespace(name),
+                "nft",
+                "-f",
+                "-",
                 text="table inet jepsen {}\ndelete table inet jepsen\n"
                 "table inet jepsen { chain faults { "
                 f"type filter hook input priority 0;\n{chain}\n}}\n}}\n",

@@ -171,7 +171,9 @@ class FeedResume(Workload):
         statements = [
             statement(
                 f"INSERT INTO {table} VALUES (?, ?, zeroblob(?))",
-                *(serial, number, LARGE_BYTES if random.random() < LARGE_SHARE else 0),
+                serial,
+                number,
+                LARGE_BYTES if random.random() < LARGE_SHARE else 0,
             )
             for table, number in rows
         ]
