@@ -108,7 +108,8 @@ class FastPathExchange:
         else:
             size = f"content-length: {body_bytes}"
         end = "connection: close\r\n\r\n" if self.close_after else "\r\n"
-        text = f"{_response_prefix(status, tuple(headers))}date: {_date(int(time.time()))}\r\n{size}\r\n{end}"
+        prefix = _response_prefix(status, tuple(headers))
+        text = f"{prefix}date: {_date(int(time.time()))}\r\n{size}\r\n{end}"
         self.status, self._left_bytes = status, body_bytes
         self._head = text.encode()
 

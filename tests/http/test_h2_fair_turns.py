@@ -226,13 +226,13 @@ def test_a_paused_client_resumes_when_others_free_memory(ends: bool) -> None:
             site.connections.set_unsent_bytes(one.protocol, 400, one.protocol.client, 400)
         *others, silent = transports
         for one in others:
-            assert silent.protocol.client.backlogged_client
+            assert silent.protocol.client.reads_paused
             if ends:
                 one.reset()
                 await settled()
             else:
                 site.connections.set_unsent_bytes(one.protocol, 0, one.protocol.client, 0)
-        assert not silent.protocol.client.backlogged_client
+        assert not silent.protocol.client.reads_paused
 
     asyncio.run(scene())
 

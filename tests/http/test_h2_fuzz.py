@@ -115,7 +115,7 @@ def test_many_window_sizes_in_one_settings_frame_visit_each_stream_once() -> Non
     class Counting(type(talk.connection.sender)):  # type: ignore[misc]
         __slots__ = ()
 
-        def widen(self, stream: object, increment: int) -> None:
+        def increase_window(self, stream: object, increment: int) -> None:
             nonlocal steps
             steps += 1
             widen(stream, increment)  # type: ignore[arg-type]

@@ -17,7 +17,7 @@ from tests.kit.loop import run_virtual
 class Busy:
     """A connection with a request in progress."""
 
-    asked = True
+    has_made_request = True
     idle_since_s: float | None = None
 
     def __init__(
@@ -87,7 +87,7 @@ class Upload:
         context.run(CURRENT_CLIENT.set, client)
         assert context.run(budget.reserve, 10, self)
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         self.gave_way = True
         self._budget.reserve(-10, self)
 

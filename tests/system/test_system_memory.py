@@ -15,12 +15,12 @@ from dqlite_py.system import memory
 def resident_mb():
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096 / 1e6
 
-memory.return_large_blocks()
+memory.configure_malloc()
 blocks = [bytes(50_000) for _ in range(1_000)]
 before = resident_mb()
 del blocks[:-1]  # the last one is at the end of the heap
 held = resident_mb()
-memory.return_free_pages()
+memory.trim_heap()
 print(before - held, held - resident_mb())
 """
 

@@ -71,7 +71,8 @@ def try_fast_path(
     ):
         return False  # the method has no side effects, so the general path can repeat it
     prefix = _RESPONSE_PREFIX.pack(
-        0, len(RESPONSE_HEADER_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id, RESPONSE_HEADER_BLOCK,
+        0, len(RESPONSE_HEADER_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id,
+        RESPONSE_HEADER_BLOCK,
         0, size + MESSAGE_PREFIX.size, frames.DATA, 0, stream_id,
         0, size,
     )  # fmt: skip
