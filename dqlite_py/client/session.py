@@ -295,7 +295,7 @@ class DriverSession:
         """Replace the database with the file at ``path``, which must not change meanwhile."""
         self.require_usable()
         self.session_state.require_writable()
-        self._keys.renew_client_id()  # so that no upload is wasted on a client that servers have evicted
+        self._keys.renew_client_id()  # an evicted client ID would waste the upload
         key, database = await self._new_key(), self.settings.database
         self._reads = ReadSet()
         with self._keys.track_in_flight(key):
@@ -411,7 +411,7 @@ class DriverSession:
             raise
         except Error as error:
             transaction.close()
-            self._keys.renew_client_id()  # a leader of an earlier release refuses a stale key only here
+            self._keys.renew_client_id()  # an older leader refuses a stale key only here
             self._transaction, self._commit_failure = None, copy(error)  # without its traceback
             raise
         self._transaction = None

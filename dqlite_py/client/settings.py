@@ -134,9 +134,8 @@ class Settings:
         changes = _from_sqlite3_arguments(changes)
         unknown = changes.keys() - SETTING_TYPES.keys()
         if unknown:
-            raise InterfaceError(
-                f"no such setting: {', '.join(sorted(unknown))}; there are {', '.join(SETTING_TYPES)}"
-            )
+            names, known = ", ".join(sorted(unknown)), ", ".join(SETTING_TYPES)
+            raise InterfaceError(f"no such setting: {names}; there are {known}")
         return replace(self, **changes)
 
 

@@ -86,7 +86,8 @@ class ChangeFeeds:
 
     def format_position(self, number: int, *, mid_transaction: bool = False) -> str:
         """Format a change log position for clients. Positions of one cluster sort as strings."""
-        return f"{self._prefix}{number:0{_DIGITS}x}{_MID_TRANSACTION_SUFFIX if mid_transaction else ''}"
+        suffix = _MID_TRANSACTION_SUFFIX if mid_transaction else ""
+        return f"{self._prefix}{number:0{_DIGITS}x}{suffix}"
 
     def parse_position(self, position: str) -> tuple[int, bool]:
         """Return the number in a position string, and whether it lies inside a transaction.

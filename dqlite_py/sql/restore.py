@@ -311,7 +311,8 @@ def _replacement(
         sizes = f"it needs {own_bytes} bytes, and the database may have {database.quota_bytes}"
         raise restore_error(SQLITE_FULL, f"{sizes}; raise the quota first")
     if size_bytes > transaction.max_replacement_bytes:
-        sizes = f"it needs {_mib(size_bytes)}, and the limit is {_mib(transaction.max_replacement_bytes)}"
+        limit = _mib(transaction.max_replacement_bytes)
+        sizes = f"it needs {_mib(size_bytes)}, and the limit is {limit}"
         remedy = "Run `dqlite-py status --cluster`, then start, upgrade or remove that server"
         raise restore_error(SQLITE_TOOBIG, f"{sizes} while a server is missing or older", remedy)
     transaction.reserve_space(size_bytes)

@@ -44,7 +44,7 @@ EVERY = [
 @pytest.fixture(autouse=True)
 def small_requests(monkeypatch):
     for module in (session, blob, scripts):
-        monkeypatch.setattr(module, "REQUEST_MAX_BYTES", steps.REQUEST_BYTES)
+        monkeypatch.setattr(module, "MAX_REQUEST_BYTES", steps.REQUEST_BYTES)
 
 
 @pytest.fixture(scope="module")

@@ -108,7 +108,7 @@ MUTANTS: Final = (
         name="compaction-open-to-any-user",
         within="kv.routes",
         old='make_route(path + "Compact", compact, Access.ROOT)',
-        new='make_route(path + "Compact", compact, Access.USER)',
+        new='make_route(path + "Compact", compact, Access.ANY_USER)',
         slip="it is about keys, as the calls around it",
         breaks="auth: what concerns everybody's keys is done by root alone",
         chosen_from="design",
@@ -187,7 +187,10 @@ MUTANTS: Final = (
     Mutant(
         name="gateway-serves-any-origin",
         within="JsonGateway._call",
-        old="self._authenticator.check_gateway_origin(request, only_reads=method in READ_ONLY_METHODS)",
+        old=(
+            "self._authenticator.check_gateway_origin("
+            "request, only_reads=method in READ_ONLY_METHODS)"
+        ),
         new="",
         slip="CORS protects the server",
         breaks="api: pages of other origins cannot write",

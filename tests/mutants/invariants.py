@@ -305,7 +305,10 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "The wal-index is in the heap, and no -wal, -shm or journal file exists",
-            ("test_the_index_lives_in_the_heap", "test_journal_files_of_another_program_are_refused"),
+            (
+                "test_the_index_lives_in_the_heap",
+                "test_journal_files_of_another_program_are_refused",
+            ),
         ),
         Invariant(
             "The database file is opened only through SQLite",
@@ -346,7 +349,9 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
             ("delta-on-another-page-is-data",),
         ),
-        Invariant("All members start from identical bytes", ("test_the_initial_image_never_changes",)),
+        Invariant(
+            "All members start from identical bytes", ("test_the_initial_image_never_changes",)
+        ),
     ),
     "sqlite": (
         Invariant(
@@ -374,7 +379,10 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "Only committed frames are checkpointed, up to the given position",
-            ("test_speculation_never_reaches_the_file", "test_later_commits_stay_out_of_the_checkpoint"),
+            (
+                "test_speculation_never_reaches_the_file",
+                "test_later_commits_stay_out_of_the_checkpoint",
+            ),
             ("checkpoint-of-speculation",),
         ),
         Invariant(

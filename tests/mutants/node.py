@@ -142,7 +142,7 @@ MUTANTS: Final = (
         within="StateChanges.trim_log",
         old="await self.store_manifest(manifest)",
         new="""
-            self._log_worker.run(lambda: self._storage.compact(manifest))
+            self._env.log_worker.run(lambda: self._storage.compact(manifest))
             await self.store_manifest(manifest)
         """,
         slip="two steps in the wrong order",
@@ -224,7 +224,7 @@ MUTANTS: Final = (
         name="snapshot-says-newer-frames-than-its-image",
         within="SnapshotSender._copy",
         old="hosted.base_write_index",
-        new="hosted.last_frames",
+        new="hosted.last_write_index",
         slip="the newest figure is taken",
         breaks="rule 6: a snapshot stands at exactly one index",
         chosen_from="design",

@@ -226,9 +226,7 @@ MUTANTS: Final = (
         slip="the disk has written it, whatever the term",
         breaks="a write report counts only in the term it was ordered in",
         chosen_from="code",
-        likely=(
-            "test_write_report_of_an_earlier_term_does_not_cover_a_resent_entry",
-        ),
+        likely=("test_write_report_of_an_earlier_term_does_not_cover_a_resent_entry",),
     ),
     Mutant(
         name="unstable-entries-handed-to-application",

@@ -49,8 +49,8 @@ async def send(member: Any, requests: list[pb.RestoreRequest]) -> pb.RestoreResp
     upload = member.sql.restores.create_proxy()
     try:
         for request in requests:
-            response = await upload.step(request, None)
-            if not upload.open:
+            response = await upload.forward(request, None)
+            if not upload.is_open:
                 break
     finally:
         await upload.abort()

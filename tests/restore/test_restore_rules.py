@@ -98,7 +98,7 @@ def test_a_feed_reports_reread_after_a_restore_and_continues(tmp_path: Path) -> 
         backup = (await saved(leader, tmp_path / "backup.db")).read_bytes()
         for content in (backup, file_of(tmp_path / "plain.db", SMALL), backup):
             await execute(leader, "INSERT INTO t VALUES (1)")
-            follower = feeds.follow(NAME, (), "")
+            follower = feeds.open_reader(NAME, (), "")
             (before,) = await follower.read(None)
             await restored(leader, content)
             assert (await query(cluster.members[0], "PRAGMA change_log"))[0] == [2_000_000]
@@ -256,7 +256,7 @@ def test_abandoned_uploads_are_bounded_and_expire(tmp_path: Path) -> None:
         begin, data, _ = requests_for(file_of(tmp_path / "file.db", SMALL))
         uploads = [follower.sql.restores.create_proxy() for _ in range(MAX_UPLOADS)]
         for upload in uploads:
-            await upload.step(begin, None)
+            await upload.forward(begin, None)
         with pytest.raises(TooManyRequests):
             await send(leader, [begin])
         await uploads[0].abort()
@@ -265,7 +265,7 @@ def test_abandoned_uploads_are_bounded_and_expire(tmp_path: Path) -> None:
         await asyncio.sleep(UPLOAD_IDLE_TIMEOUT_S)
         assert temporary_files(cluster) == []
         with pytest.raises(NoLeader):
-            await uploads[1].step(data, None)
+            await uploads[1].forward(data, None)
 
     play_restore(tmp_path, scene)
 

@@ -209,11 +209,11 @@ def test_a_statement_takes_little_more_memory_than_its_text() -> None:
     # Measure in a separate process, because tracemalloc does not see protobuf's memory.
     measured = """if True:
         from resource import RUSAGE_SELF, getrusage
-        from dqlite_py.api.sql_http.json_codec import script, statements
-        script(b"a"), statements(b'["a"]')
+        from dqlite_py.api.sql_http.json_codec import parse_sql_body, parse_statements
+        parse_sql_body(b"a"), parse_statements(b'["a"]')
         before_kib = getrusage(RUSAGE_SELF).ru_maxrss
-        assert len(script(b"a;" * 200_000)) == 200_000
-        assert len(statements(b'["a"' + b',"a"' * 199_999 + b"]")) == 200_000
+        assert len(parse_sql_body(b"a;" * 200_000)) == 200_000
+        assert len(parse_statements(b'["a"' + b',"a"' * 199_999 + b"]")) == 200_000
         print(getrusage(RUSAGE_SELF).ru_maxrss - before_kib)
     """
     done = subprocess.run([sys.executable, "-c", measured], capture_output=True, check=True)

@@ -53,7 +53,8 @@ def count_refused(results: list[Any]) -> int:
 
 def assert_nothing_is_held(member: SqlReplica) -> None:
     now, new = member.sql.admission, admission.SqlAdmission()
-    for name in ("requests", "feeds", "write_results", "buffered_rows", "unspooled_rows"):
+    for kind in ("request", "feed", "write_result", "buffered_row", "unspooled_row"):
+        name = f"{kind}_quota"
         assert getattr(now, name).free == getattr(new, name).free, name
 
 

@@ -223,7 +223,7 @@ async def restore(cluster, member, change):
         image = source.serialize()
     upload = member.sql.restores.create_proxy()
     for request in ({"begin": {"database": NAME}}, {"data": image}, {"commit": {}}):
-        response = await upload.step(pb.RestoreRequest(**request), None)
+        response = await upload.forward(pb.RestoreRequest(**request), None)
         assert not response.HasField("error"), response.error
 
 

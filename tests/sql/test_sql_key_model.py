@@ -1,7 +1,7 @@
 """Idempotency records under random requests, duplicates, floods, rollbacks and older leaders.
 
 The model is the list of requests that have taken effect. An older leader runs the module
-``sql/idempotency.py`` of the second release on the same table; that of the first differs in an import.
+``sql/keys.py`` of the second release on the same table; that of the first differs in an import.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def released() -> Iterator[dict[str, Any]]:
     """The globals of the released module, whose errors must not replace today's on the wire."""
     registry = dict(DqliteError.registry)
     DqliteError.registry.clear()
-    module = runpy.run_path(str(source(SECOND) / "dqlite_py/sql/idempotency.py"))
+    module = runpy.run_path(str(source(SECOND) / "dqlite_py/sql/keys.py"))
     DqliteError.registry.update(registry)
     module["find"].__globals__["KEPT_ENTRIES"] = KEPT_ENTRIES
     yield module

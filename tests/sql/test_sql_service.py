@@ -80,8 +80,8 @@ def test_a_transaction_above_the_size_limit_is_refused_with_that_limit(tmp_path:
             assert "1024 MiB" in answer.error.message
         assert (await query(leader, COUNT))[0] == [0]
 
-    most = {"entry_frames_bytes_max": 200_000, "transaction_frames_bytes_max": 200_000}
-    play_sql(tmp_path, scene, limits=replace(SMALL_LIMITS, **most))
+    sizes = {"max_entry_frames_bytes": 200_000, "max_transaction_frames_bytes": 200_000}
+    play_sql(tmp_path, scene, limits=replace(SMALL_LIMITS, **sizes))
 
 
 def test_one_request_that_ends_the_transaction_does_not_harm_its_neighbours(

@@ -283,7 +283,7 @@ def test_a_transaction_cancelled_while_queued_does_not_block_writers(
     play_sql(tmp_path, scene)
 
 
-@pytest.mark.parametrize("broken", ["Statements.run", "Statements.end"])
+@pytest.mark.parametrize("broken", ["StatementRunner.run", "StatementRunner.end"])
 def test_a_transaction_that_hits_a_bug_is_rolled_back_without_stopping_the_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, broken: str
 ) -> None:

@@ -179,7 +179,7 @@ def _listen_to_gateway(recorder: Recorder) -> None:
 def _listen_to_pages(recorder: Recorder) -> None:
     answer: Any = rqlite_answer.BufferedResponse
     status: Any = pages
-    refuse, told = answer.send_refusal, status._slow_logged
+    refuse, told = answer.send_refusal, status._json_or_error
 
     async def refusing(self: Any, refused: GrpcError) -> None:
         recorder.status(refused.code, refused.text)
@@ -195,4 +195,4 @@ def _listen_to_pages(recorder: Recorder) -> None:
 
         return await told(noted)
 
-    answer.send_refusal, status._slow_logged = refusing, telling
+    answer.send_refusal, status._json_or_error = refusing, telling

@@ -1,6 +1,6 @@
 """Every error text with which the server can refuse a call, extracted from its source code.
 
-The texts come from the table of error codes, from the places that raise ``Refused``, and from the
+The texts come from the table of error codes, from the places that raise ``GrpcError``, and from the
 reasons inside successful responses. "…" stands for a part that varies with the call.
 """
 
@@ -21,7 +21,7 @@ PRODUCT: Final = Path(__file__).resolve().parents[2] / "dqlite_py"
 OPEN: Final = "…"
 IN_ANSWER: Final = "(answer)"  # in place of a code: the call itself succeeds
 # Raised with a code and a text, or with a reason that the gateway reports as INVALID_ARGUMENT.
-_REFUSED, _MALFORMED = "Refused", "MalformedJson"
+_REFUSED, _MALFORMED = "GrpcError", "MalformedJson"
 _ASK_OTHERS: Final = {PRODUCT / "http" / "grpc" / "client.py"}  # reports other servers' errors
 
 
@@ -71,7 +71,7 @@ def texts() -> list[Text]:
 
 
 def written_in(path: Path) -> Iterator[Text]:
-    """Yield the error texts that a source file passes to ``Refused`` or ``MalformedJson``."""
+    """Yield the error texts that a source file passes to ``GrpcError`` or ``MalformedJson``."""
     source = path.read_text()
     if _REFUSED not in source and _MALFORMED not in source:
         return
@@ -84,7 +84,7 @@ def written_in(path: Path) -> Iterator[Text]:
     for node in ast.walk(tree):
         match node:
             case ast.Call(
-                func=ast.Name(id="Refused"), args=[ast.Attribute(attr=code), text], lineno=line
+                func=ast.Name(id="GrpcError"), args=[ast.Attribute(attr=code), text], lineno=line
             ):
                 found = Text(code, _wording(text, values, line))
             case ast.Call(
