@@ -39,10 +39,12 @@ class ServedReplica(SimReplica):
         config = ServerConfig()
         config = replace(config, authentication=replace(config.authentication, bcrypt_cost=4))
         without_tls = SimpleNamespace(
-            signing=None, upkeep=SimpleNamespace(dates=SimpleNamespace(found=tuple))
+            jwt_keys=None, renewal=SimpleNamespace(expiry_monitor=SimpleNamespace(validities=tuple))
         )
-        membership: Any = SimpleNamespace(token=cluster_token(), origin=None, security=without_tls)
-        del self.parts.router._handlers[range_pins.PIN_PEER_CALL]  # ``Services`` registers it again
+        membership: Any = SimpleNamespace(token=cluster_token(), origin=None, tls=without_tls)
+        del self.parts.router._handlers[
+            range_pins.PIN_PEER_CALL
+        ]  # ``ServerServices`` registers it again
         services = ServerServices(
             config, membership, self.replica, self.machine, self.parts.seams, self.cluster.limits
         )
