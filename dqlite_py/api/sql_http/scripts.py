@@ -32,7 +32,7 @@ from dqlite_py.api.sql_http.statements import (
     HttpStatementRunner,
     RouteCaller,
     create_database,
-    dry_run_on_empty_database,
+    dry_run_request,
     require_creatable_database,
 )
 from dqlite_py.http.grpc.service import Code, GrpcError
@@ -300,7 +300,7 @@ class HttpScriptRunner:
             if control is not None and control.verb == "ROLLBACK TO":
                 break
             request.statements.append(step.to_statement() if control is None else pb.Statement())
-        refusal = await self._executor.run(dry_run_on_empty_database, request)
+        refusal = await self._executor.run(dry_run_request, request)
         if refusal is not None:
             for _ in range(refusal.error.statement):
                 self._buffer_result(pb.Result())

@@ -39,7 +39,7 @@ MAYBE_READ_KEYWORDS: Final = READ_ONLY_KEYWORDS | {"WITH", "PRAGMA"}
 ROWS_PER_TIME_SLICE: Final = 1000  # then the encoder yields to the event loop
 STATEMENTS_PER_TIME_SLICE: Final = 1000
 SMALL_BATCH_SIZE: Final = 64
-DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``dry_run_on_empty_database``
+DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``dry_run_request``
 NO_TRANSACTION_MESSAGE: Final = "queries of this database have no transaction: ask without it"
 READ_ONLY_ENDPOINT_MESSAGE: Final = "this writes, and /db/query only reads: send it to /db/execute"
 NO_DATABASE_MESSAGE: Final = "there is no such database; with `create` in the URL it is made"
@@ -379,7 +379,7 @@ class HttpStatementRunner:
             return await self._run(path, request)
         except GrpcError as refused:
             require_creatable_database(refused, self._options)
-        if (answer := await self._executor.run(dry_run_on_empty_database, request)) is not None:
+        if (answer := await self._executor.run(dry_run_request, request)) is not None:
             return answer
         await create_database(self._run, self._options.database)
         return await self._run(path, request)
@@ -416,7 +416,7 @@ def _leading_batch(statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]
     return statements[: max(1, next(alone, len(statements)))]
 
 
-def dry_run_on_empty_database(
+def dry_run_request(
     request: pb.ExecuteRequest | pb.QueryRequest,
 ) -> pb.ExecuteResponse | pb.QueryResponse | None:
     """Return the error response of an empty database to ``request``, or None. Blocks."""
