@@ -171,7 +171,8 @@ _HASH_ROWS_SQL = f"""SELECT COUNT(*), MIN(CASE WHEN {_SUB}>65535 THEN 0
     WHEN id&{TOMBSTONE_BIT} THEN length(row.key)<=?3 ELSE {_IS_ENCODABLE} END),
     CAST(group_concat(CASE
     WHEN ?10!='' AND (id&{TOMBSTONE_BIT} OR id IN (SELECT value FROM json_each(?10))) THEN ''
-    WHEN id&{TOMBSTONE_BIT} THEN {_REVISION}||x'740a'||{_short_varint_sql("length(row.key)")}||row.key
+    WHEN id&{TOMBSTONE_BIT}
+        THEN {_REVISION}||x'740a'||{_short_varint_sql("length(row.key)")}||row.key
     WHEN {_IS_ENCODABLE} THEN {_REVISION}||{_key_value_sql(_MOD_REVISION)} END, '') AS BLOB)
     FROM revisions AS row WHERE id>=?8 AND id<?9"""  # noqa: S608 (built from constants)
 

@@ -61,7 +61,7 @@ _SEED = b"key"  # etcd behaviour: the checksum starts with the name of etcd's bu
 # requested revision would keep it, that is, if it is the key's newest row there and not a
 # tombstone. If no key at all is live at that revision, the rows kept at the compact revision are
 # hashed.
-_COMPACTED_ROWS_SQL = """SELECT id, key, create_revision, version, lease, value FROM revisions AS row
+_COMPACTED_SQL = """SELECT id, key, create_revision, version, lease, value FROM revisions AS row
     WHERE id>=? AND id<? AND id&1=0 AND NOT EXISTS(
         SELECT 1 FROM revisions AS newer WHERE newer.key=row.key AND newer.id>row.id AND newer.id<?)
     ORDER BY id LIMIT ?"""
@@ -329,16 +329,14 @@ def _encode_rows(
     """Return the next rows in etcd's storage encoding. A skipped row contributes no bytes."""
     is_old, superseded = first_id < progress.compacted_end, progress.superseded_ids
     if is_old and superseded is None:
-        rows = view.session.execute(
-            _COMPACTED_ROWS_SQL, (first_id, end, progress.keep_bound, limit)
-        )
+        rows = view.session.execute(_COMPACTED_SQL, (first_id, end, progress.keep_bound, limit))
         return _encode_rows_in_python(rows, end, limit, frozenset())
-    most_bytes, skipped = (
+    max_bytes, skipped = (
         _MAX_ROW_SIZE_RATIO * _BATCH_BYTES // limit,
         superseded if is_old else None,
     )
     encoded = bulk_encoding.encode_rows_for_hash(
-        view.session, first_id, end, limit=limit, max_bytes=most_bytes, superseded=skipped
+        view.session, first_id, end, limit=limit, max_bytes=max_bytes, superseded=skipped
     )
     if encoded is not None:
         return (encoded,)

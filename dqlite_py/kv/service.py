@@ -158,7 +158,7 @@ class KvService:
             await self._replica.read_barrier()
         max_bytes = ranges.MAX_BUFFERED_RESPONSE_BYTES if allow_lazy else sys.maxsize
         query = partial(ranges.execute_encoded_range, request, counts=self._counts)
-        result = await self._read_range(partial(query, most_bytes=max_bytes), request, caller)
+        result = await self._read_range(partial(query, max_bytes=max_bytes), request, caller)
         if not isinstance(result, ranges.RangeCursor):
             return result
         try:

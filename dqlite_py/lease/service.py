@@ -315,7 +315,7 @@ class LeaseExpirer:
             await asyncio.sleep(delay_to_next_multiple(self._now_s(), EXPIRY_SCAN_INTERVAL_S))
             if not self._promoted:
                 continue
-            self._compensate_for_stall()  # also here, because this task may wake before the stall check
+            self._compensate_for_stall()  # this task may wake before the stall check does
             # Fixed for the whole scan: leases that expire during it can still be renewed.
             now_s = self._now_s()
             while due := self._lessor.take_expired(now_s, MAX_QUEUED_REVOKES):

@@ -20,5 +20,5 @@ def test_the_ways_of_requests_are_counted_and_shown() -> None:
     assert len(found) == 12
     assert min(found.values()) > 10
     # The way of the put is shown whole, from the socket into SQLite and back.
-    for function in ("H2Protocol.data_received", "Pipeline.submit", "VirtualWal.xWrite"):
+    for function in ("H2Protocol.data_received", "WritePipeline.submit", "VirtualWal.xWrite"):
         assert re.search(rf"^ +{function}  \[", done.stdout, re.MULTILINE)

@@ -150,8 +150,8 @@ def test_how_a_compaction_finds_the_rows_does_not_show(
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 1 + 3 * seed)
     monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1 + 2 * seed)
     for name, value in (
-        *(("_LOOKED_AT_ONCE", 1 + 5 * seed), ("FOUND_MAX", 10 + 9 * seed)),
-        *(("_SORTED_AT_ONCE", 4 + seed), ("_SAMPLED", 1 + seed % 2)),
+        *(("_INDEX_ENTRIES_PER_READ", 1 + 5 * seed), ("MAX_IDS_PER_PASS", 10 + 9 * seed)),
+        *(("_IDS_PER_SORT", 4 + seed), ("_SAMPLE_STRIDE", 1 + seed % 2)),
     ):
         monkeypatch.setattr(superseded, name, value)
     rng = random.Random(seed)
@@ -237,7 +237,9 @@ async def compact_by_itself(etcd: SingleEtcd, revision: int) -> None:
 
 
 @pytest.mark.parametrize("error", [errors.RequestTimeout, errors.TooManyRequests])
-@pytest.mark.parametrize("look", [(compactor, "has_scattered"), (superseded, "_look")])
+@pytest.mark.parametrize(
+    "look", [(compactor, "is_index_scan_cheaper"), (superseded, "_scan_index")]
+)
 def test_rows_go_although_the_history_can_not_be_looked_at(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, error: type[errors.DqliteError], look: Any
 ) -> None:

@@ -70,7 +70,7 @@ def test_a_row_that_is_not_plain_is_left_to_python(put: dict[str, Any]) -> None:
     etcd.grant(-7)
     etcd.put(b"a", b"1")
     etcd.put(b"b", **put)
-    limits = {"limit": 2, "most_bytes": 1 << 20}
+    limits = {"limit": 2, "max_bytes": 1 << 20}
     arguments = (etcd.replica.session, b"a", b"c", store.UNBOUNDED_ID)
     assert bulk_encoding.encode_range(*arguments, **limits) is None
     assert etcd.keys(b"a", b"c") == [b"a", b"b"]
