@@ -1,4 +1,4 @@
-"""Answers that come later: given once, with steps, second attempts and cancellation."""
+"""``Promise``: resolution, ``then`` steps, retries and cancellation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.loop.promise import Promise
 
 
-def test_the_callback_is_called_at_once_and_the_steps_run_when_asked() -> None:
+def test_the_callback_is_synchronous_and_steps_run_when_the_result_is_read() -> None:
     order: list[str] = []
     answer: Promise[int] = Promise()
     done = answer.then(lambda value: order.append("first") or value + 1)
@@ -23,7 +23,7 @@ def test_the_callback_is_called_at_once_and_the_steps_run_when_asked() -> None:
     assert order == ["told", "given", "first", "second"]
 
 
-def test_the_callback_of_an_answer_that_is_there_is_called_at_once() -> None:
+def test_the_callback_of_a_resolved_promise_is_called_at_once() -> None:
     answer: Promise[int] = Promise()
     answer.set_result(1)
     told: list[Any] = []
@@ -31,7 +31,7 @@ def test_the_callback_of_an_answer_that_is_there_is_called_at_once() -> None:
     assert told == [answer]
 
 
-def test_what_a_step_raises_is_the_error_however_often_it_is_asked_for() -> None:
+def test_a_steps_exception_is_raised_on_every_read() -> None:
     runs: list[int] = []
 
     def step(value: int) -> int:
@@ -48,7 +48,7 @@ def test_what_a_step_raises_is_the_error_however_often_it_is_asked_for() -> None
 
 
 @pytest.mark.parametrize("given_before", [True, False])
-def test_an_answer_can_be_awaited(given_before: bool) -> None:
+def test_a_promise_can_be_awaited(given_before: bool) -> None:
     async def main() -> int:
         answer: Promise[int] = Promise()
         if given_before:
@@ -60,7 +60,7 @@ def test_an_answer_can_be_awaited(given_before: bool) -> None:
     assert asyncio.run(main()) == 2
 
 
-def test_who_awaits_gets_the_second_attempt_after_the_errors_it_is_for() -> None:
+def test_awaiting_retries_after_the_named_errors() -> None:
     async def again() -> int:
         await asyncio.sleep(0)
         return 5
@@ -76,7 +76,7 @@ def test_who_awaits_gets_the_second_attempt_after_the_errors_it_is_for() -> None
         asyncio.run(main(ValueError("other")))
 
 
-def test_cancelling_who_waits_gives_the_request_up() -> None:
+def test_cancelling_the_waiter_cancels_the_promise() -> None:
     async def main() -> Promise[int]:
         answer: Promise[int] = Promise()
 
@@ -94,7 +94,7 @@ def test_cancelling_who_waits_gives_the_request_up() -> None:
     assert answer.cancelled()
 
 
-def test_giving_up_is_told_once_and_leaves_an_answer_as_it_is() -> None:
+def test_cancel_notifies_once_and_does_not_change_a_resolved_promise() -> None:
     told: list[Any] = []
     answer: Promise[int] = Promise()
     answer.add_done_callback(told.append)

@@ -1,4 +1,4 @@
-"""Work beside the event loop keeps its bound, whatever becomes of who asked for it."""
+"""``BoundedExecutor`` keeps its limit on threads even when callers are cancelled."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dqlite_py.loop.executor import BoundedExecutor
 
 
 class Slow:
-    """Work that ends when it is told to, and counts how much of it runs."""
+    """Blocking work that the test releases, and that counts its concurrent runs."""
 
     def __init__(self) -> None:
         self.begun = 0
@@ -22,7 +22,7 @@ class Slow:
         assert self.end.wait(60)
 
 
-def test_who_gives_up_leaves_no_room_for_another_thread() -> None:
+def test_a_cancelled_caller_keeps_its_slot_until_the_thread_ends() -> None:
     async def scene() -> None:
         slow, aside = Slow(), BoundedExecutor(2)
         try:
@@ -38,12 +38,12 @@ def test_who_gives_up_leaves_no_room_for_another_thread() -> None:
         finally:
             slow.end.set()
         await last
-        assert slow.begun == 3  # two that were given up, and the last
+        assert slow.begun == 3  # two that were cancelled, and the last
 
     asyncio.run(scene())
 
 
-def test_what_work_raises_is_raised_and_frees_its_place() -> None:
+def test_an_exception_propagates_and_frees_the_slot() -> None:
     def fail() -> None:
         raise ValueError
 

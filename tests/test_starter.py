@@ -1,4 +1,4 @@
-"""A forked server ends as one that was started."""
+"""A forked server behaves like one started as a new process."""
 
 from __future__ import annotations
 

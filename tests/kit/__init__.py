@@ -1,1 +1,1 @@
-"""Pieces that tests are built from."""
+"""The shared building blocks of the tests: simulators, fakes, clients and cluster harnesses."""

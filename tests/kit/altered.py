@@ -1,7 +1,7 @@
-"""``python -m tests.kit.altered ALTERATION MODULE ARGUMENT...``: a server with a part replaced.
+"""``python -m tests.kit.altered ALTERATION MODULE ARGUMENT...``: run a patched server.
 
-For what passes too soon, or takes too much, to be met on a server as it is. The replacement happens
-here, in the started process; the server has no switch for it.
+It serves tests of states that are too brief or too costly to reach on an unmodified server. The
+patch is applied here, in the started process; the server has no flag for it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ GIVEN_UP_AFTER_S = 5.0
 
 
 def altered(alteration: str, command: Sequence[str]) -> list[str]:
-    """Return the command line of a server ("PYTHON -m MODULE ...") so that it runs in here."""
+    """Wrap a server's command line ("PYTHON -m MODULE ...") so that it runs with ``alteration``."""
     python, option, *module = command
     return [python, option, __name__, alteration, *module]
 
@@ -67,9 +67,9 @@ def _die_replacing() -> None:
 
 
 ALTERATIONS: dict[str, Callable[[], None]] = {
-    "leaves-learners": _leave_learners,  # the leader makes no learner a voter by itself
-    "few-watchers": _hold_few_watchers,  # a member holds four
-    "gives-up-joins-soon": _give_up_joins_soon,  # the leader waits for a joiner for 5 s
+    "leaves-learners": _leave_learners,  # the leader never promotes a learner automatically
+    "few-watchers": _hold_few_watchers,  # a member accepts only four watchers
+    "gives-up-joins-soon": _give_up_joins_soon,  # the leader waits only 5 s for a joining server
     "dies-replacing": _die_replacing,  # SIGKILL once FILES_REPLACED files have been replaced
 }
 

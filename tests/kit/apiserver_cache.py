@@ -1,7 +1,7 @@
-"""A watch cache as kube-apiserver keeps one for each resource, which believes nothing.
+"""A watch cache like kube-apiserver's, which verifies everything that it receives.
 
-Every event is checked against what the cache holds: a skipped, repeated or reordered one does not
-fit. So is what progress promises, over reconnections to other members too.
+Every event is checked against the cached state, so a skipped, repeated or reordered one is
+detected. Progress notifications are checked too, including across reconnections to other members.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ PAGE = 7
 RETRY_S = 0.05
 PRESENT_S = 1.0
 ASK_PROGRESS_S = 0.1
-FRESH_WAIT_S = 3.0  # after which kube-apiserver answers that the resource version is too large
+FRESH_WAIT_S = 3.0  # then kube-apiserver responds that the resource version is too large
 COMPACT_KEY = b"compact_rev_key"
-# What a stream raises that has ended; the last of these too if its call has been cancelled.
+# The exceptions of an ended stream. The last one is also raised if its call was cancelled.
 ENDED = (grpc.aio.AioRpcError, asyncio.InvalidStateError, asyncio.CancelledError)
 
 
 class Wrong(AssertionError):
-    """The cache was told something that can not be."""
+    """The cache received a response that violates the guarantees of a watch."""
 
 
 class Expired(Exception):
-    """The history that the cache needs is compacted: it must list again."""
+    """The history that the cache needs has been compacted, so it must list again."""
 
 
 class TooLate(Exception):
-    """The cache was not fresh in time."""
+    """The cache did not reach the required revision in time."""
 
 
 class Cache:
-    """The objects below one prefix, built from one list and one watch stream after another."""
+    """The objects under one prefix, built from a list and a sequence of watch streams."""
 
     def __init__(
         self, store: Store, prefix: bytes, *, watches_compaction: bool, absent_s: float = 0.0
     ) -> None:
-        """With ``absent_s`` it leaves its stream now and then, and is away for so long."""
+        """With ``absent_s``, the cache periodically closes its stream for that long."""
         self.store = store
         self.prefix = prefix
         self.absent_s = absent_s
@@ -59,13 +59,13 @@ class Cache:
         self._moved = asyncio.Condition()
 
     async def run(self) -> None:
-        """List, then watch from there for ever."""
+        """List the objects, then watch from that revision until cancelled."""
         while True:
             try:
                 pairs, revision = await self.store.list(self.prefix, PAGE)
             except grpc.aio.AioRpcError as error:
                 assert error.details() == COMPACTED, error.details()
-                continue  # the first page's revision was overtaken
+                continue  # the first page's revision was compacted
             self.lists += 1
             self.objects = {pair.key: pair for pair in pairs}
             await self._reached(max(revision, self.revision))
@@ -88,7 +88,7 @@ class Cache:
             await asyncio.sleep(self.absent_s)
 
     async def _watch(self) -> None:
-        """Stand on one stream until it ends."""
+        """Process one watch stream until it ends."""
         generation = self.store.connection.generation
         self.streams += 1
         self._call = call = self.store.connection.watch()
@@ -190,9 +190,9 @@ class Cache:
 
     # --- consistent reads ----------------------------------------------------------------------
     async def fresh(self, wait_s: float = FRESH_WAIT_S) -> tuple[int, dict[bytes, Any]]:
-        """Return a revision and all objects at it, no older than this call.
+        """Return a revision at least as new as this call, and all objects at that revision.
 
-        Raises TooLate if the cache did not get there in time.
+        Raises an exception if the cache does not reach it in time.
         """
         wanted = await self.store.current_revision(self.prefix)
         try:
@@ -231,12 +231,12 @@ class Cache:
 
 
 def leave_if_cancelled() -> None:
-    """Raise CancelledError if it is the task that has been cancelled, not only a call."""
+    """Raise CancelledError if the current task was cancelled, and not only a gRPC call."""
     task = asyncio.current_task()
     if task is not None and task.cancelling():
         raise asyncio.CancelledError
 
 
 def count_of(pair: Any) -> int:
-    """Return how often an object has been updated, as its value says."""
+    """Return the update counter stored in an object's value."""
     return int(json.loads(pair.value)["n"])

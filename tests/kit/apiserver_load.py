@@ -1,4 +1,4 @@
-"""Controllers and compactors over the caches of an API server."""
+"""Simulated Kubernetes controllers, compactors and readers that use the watch caches."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.apiserver_cache import COMPACT_KEY, Cache, TooLate, Wrong, count_
 from tests.kit.apiserver_store import Store
 
 ATTEMPTS = 5
-NAMES = 15  # objects of a resource
+NAMES = 15  # objects per resource
 EVENT_TTL_S = 2
 
 
@@ -25,7 +25,7 @@ def value_of(count: int, rng: random.Random) -> bytes:
 
 
 class Controller:
-    """Creates, updates and deletes objects, acting on what a cache, perhaps stale, says."""
+    """Creates, updates and deletes objects based on a cache that may be stale."""
 
     def __init__(self, caches: list[Cache], stores: list[Store], seed: str) -> None:
         self._rng = random.Random(seed)
@@ -101,7 +101,10 @@ class Controller:
 
 
 class Compactor:
-    """One API server's turn at compacting: whoever moves the key compacts to where it was."""
+    """One API server's compactor.
+
+    The one that updates the compaction key compacts to its old value.
+    """
 
     def __init__(self, store: Store, interval_s: float, seed: str) -> None:
         self._rng = random.Random(seed)
@@ -138,7 +141,7 @@ class Compactor:
 
 
 class Reader:
-    """Consistent lists from the caches, some of them compared with the store."""
+    """Makes consistent lists from the caches, and compares them with the store."""
 
     def __init__(self, caches: list[Cache], seed: str) -> None:
         self._rng = random.Random(seed)
@@ -151,7 +154,7 @@ class Reader:
             try:
                 self.checked += await self._rng.choice(self._caches).check()
             except TooLate:
-                self.late += 1  # while members elect; what must not be is a wrong answer
+                self.late += 1  # acceptable during an election, unlike a wrong result
 
 
 def newest(controllers: list[Controller]) -> dict[bytes, tuple[int, bytes | None]]:
@@ -165,7 +168,7 @@ def newest(controllers: list[Controller]) -> dict[bytes, tuple[int, bytes | None
 
 
 def assert_acknowledged(cache: Cache, told: dict[bytes, tuple[int, bytes | None]]) -> None:
-    """Require that the cache is no older than any acknowledged write of its keys."""
+    """Assert that the cache is not older than any acknowledged write of its keys."""
     for key, (revision, value) in told.items():
         if not key.startswith(cache.prefix):
             continue

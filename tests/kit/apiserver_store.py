@@ -1,7 +1,7 @@
-"""The requests that kube-apiserver makes of its store, and how it finds another member.
+"""The etcd requests that kube-apiserver makes, and its failover between members.
 
-Only these shapes are sent: Range of one key (limit 1), of pages of a prefix pinned to a revision,
-Txn of one comparison and one operation, LeaseGrant, Compact, Watch.
+Only these forms are sent: a Range of one key (limit 1), paged Ranges of a prefix at a fixed
+revision, a Txn with one comparison and one operation, LeaseGrant, Compact and Watch.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ class Connection:
         return grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
 
     def move(self, generation: int) -> None:
-        """Turn to the next member, unless somebody has done so since ``generation``."""
+        """Switch to the next member, unless another caller has done so since ``generation``."""
         if generation == self.generation:
             self.generation += 1
             self._at += 1
-            self._left.append(self._channel)  # other streams may still stand on it
+            self._left.append(self._channel)  # other streams may still use it
             self._channel = self._open()
 
     async def close(self) -> None:
@@ -65,7 +65,7 @@ class Connection:
             raise
 
     def watch(self) -> Any:
-        """Open a stream that ends when its member knows no leader."""
+        """Open a watch stream that ends when its member has no leader."""
         stub = self._channel.stream_stream(
             "/etcdserverpb.Watch/Watch",
             request_serializer=lambda message: message.SerializeToString(),
@@ -75,13 +75,13 @@ class Connection:
 
 
 class Store:
-    """One resource type's client."""
+    """The etcd client of one Kubernetes resource type."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
 
     async def range(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Any:
-        """Read until a member answers; only reads are repeated."""
+        """Make a Range request, retrying until a member responds. Only reads are retried."""
         request = rpc.RangeRequest(key=key, range_end=range_end, **fields)
         while True:
             try:
@@ -98,7 +98,7 @@ class Store:
         return int(answer.header.revision)
 
     async def list(self, prefix: bytes, page: int, revision: int = 0) -> tuple[list[Any], int]:
-        """Return the pairs below ``prefix`` in pages of one revision, and that revision."""
+        """Return the pairs under ``prefix``, read in pages at one revision, and that revision."""
         key, end = prefix, prefix_end(prefix)
         found: list[Any] = []
         while True:
@@ -116,17 +116,17 @@ class Store:
             key = keys[-1] + b"\0"
 
     async def create(self, key: bytes, value: bytes, lease: int = 0) -> Any:
-        """If it does not exist, put it."""
+        """Put the key if it does not exist."""
         put = Op(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
         return await self._txn(key, 0, put, [])
 
     async def update(self, key: bytes, revision: int, value: bytes) -> Any:
-        """If it is as it was at ``revision``, put; else get."""
+        """Put the key if its mod revision is ``revision``; otherwise get it."""
         put = Op(request_put=rpc.PutRequest(key=key, value=value))
         return await self._txn(key, revision, put, [_get(key)])
 
     async def delete(self, key: bytes, revision: int) -> Any:
-        """If it is as it was at ``revision``, delete; else get."""
+        """Delete the key if its mod revision is ``revision``; otherwise get it."""
         delete = Op(request_delete_range=rpc.DeleteRangeRequest(key=key))
         return await self._txn(key, revision, delete, [_get(key)])
 
@@ -136,7 +136,7 @@ class Store:
         return await self.connection.call("KV", "Txn", request, rpc.TxnResponse)
 
     async def turn_of_compaction(self, key: bytes, version: int, revision: int) -> Any:
-        """If the key has this version, put the revision; else get."""
+        """Store ``revision`` in the compaction key if it has ``version``; otherwise get the key."""
         compare = Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=version)
         put = Op(request_put=rpc.PutRequest(key=key, value=b"%d" % revision))
         request = rpc.TxnRequest(compare=[compare], success=[put], failure=[_get(key)])

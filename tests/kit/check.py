@@ -1,4 +1,4 @@
-"""Asks members of this server for integrity checks and hashes of their database files."""
+"""Integrity checks and hashes of the database files of running members."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ CHECK_TIMEOUT_S = 30.0
 
 
 def check(client: EtcdClient, *, checkpoint: bool) -> Any:
-    """Return one member's account of its own databases."""
+    """Return one member's integrity report and file hashes."""
     request = admin.CheckRequest(checkpoint=checkpoint).SerializeToString()
     return admin.CheckResponse.FromString(client.raw(CHECK_PATH, request, CHECK_TIMEOUT_S))
 
 
 def assert_identical_files(cluster: Cluster) -> None:
-    """After a checkpoint everywhere, require sound and byte-identical database files.
+    """Checkpoint every member, and assert that their database files are intact and identical.
 
-    Nothing may write meanwhile. Members are asked again while they are at different log indexes
-    or a reader keeps a checkpoint from completing.
+    Nothing may write meanwhile. The check is retried while members are at different log indexes or
+    a reader prevents a complete checkpoint.
     """
 
     def settled() -> list[Any]:

@@ -13,9 +13,9 @@ from dqlite_py.vfs.wal import BASE_VFS
 
 
 class DiskBackedFile(apsw.VFSFile):
-    """Content from a ``DiskFile``; locks and shared memory from SQLite's own file object.
+    """A SQLite file whose content is in a ``DiskFile``. Locks and shared memory are SQLite's own.
 
-    The latter needs an empty real file, ``scratch``, one for each database.
+    Those need a real, empty file per database, ``scratch``.
     """
 
     def __init__(self, scratch: str, flags: list[int], file: DiskFile) -> None:
@@ -62,9 +62,9 @@ def _write_error(error: OSError) -> apsw.Error:
 
 
 class SimulatedMainFiles:
-    """The ``open_main_file`` seam of ``Database`` over a simulated disk.
+    """The ``open_main_file`` seam of ``Database`` on a simulated disk.
 
-    ``scratch_directory`` is a real, empty directory of this member's own.
+    ``scratch_directory`` is a real, empty directory that only this member uses.
     """
 
     def __init__(self, disk: Disk, scratch_directory: str) -> None:

@@ -1,4 +1,4 @@
-"""SQLAlchemy's dialects as pyproject.toml names them, whichever checkout is installed."""
+"""Registration of the SQLAlchemy dialects in pyproject.toml, whichever checkout is installed."""
 
 from __future__ import annotations
 

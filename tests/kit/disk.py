@@ -1,20 +1,20 @@
-"""A disk in memory that forgets at a power cut what a real one may forget.
+"""An in-memory disk that loses, at a power cut, whatever a real one may lose.
 
-What was not synced is lost, kept or torn sector by sector; creations, renames and removals that no
-directory sync covered are each kept or lost; all by a seeded ``Random``, so a seed is a run.
+Unsynced data is lost, kept or torn sector by sector. Each creation, rename or removal that no
+directory sync covered is kept or lost. A seeded ``Random`` decides, so a seed reproduces a run.
 
-A file system may do less harm than that: ext4 writes its names in the order they were changed, and
-an unsynced file comes back empty or as far as its pages happened to be written. It may not do more,
-and no other order is promised to a program that does not sync. So a file that was removed again
-before any sync may be back, and then its bytes are as uncertain as any that were not synced.
+A real file system may do less harm: ext4 persists directory changes in order, and an unsynced file
+comes back empty or with the pages that happened to be written. But it promises no order to a
+program that does not sync. So a file that was removed before any sync may reappear, with content as
+uncertain as any unsynced data.
 
 A failed ``fdatasync`` behaves as on Linux: it writes some of the dirty sectors and marks all of
 them clean. Reads return the new bytes from the page cache, later syncs succeed without writing
 them, and they revert at a power cut or when they are evicted. A failed directory sync leaves its
 changes pending, because journaling file systems never drop them and then accept more writes.
 
-A disk with a ``capacity`` fills up: a write stores what fits and then fails with ENOSPC. Writing
-over existing bytes needs no space, and a removed file keeps its space until it is closed.
+A disk with a ``capacity`` fills up: a write stores what fits and then fails with ENOSPC.
+Overwriting existing bytes needs no space, and a removed file keeps its space until it is closed.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def failing_sync(
 
 
 class _Inode:
-    """One file's content: as programs see it, and as it is on the platter."""
+    """One file's content, both in the page cache and on the durable medium."""
 
     def __init__(self) -> None:
         self.current = bytearray()
@@ -102,7 +102,7 @@ class _Inode:
                 self.current[start:end] = self.durable[start:end].ljust(end - start, b"\0")
 
     def crash(self, random: Random) -> int:
-        """Let each unsynced sector, and the length, be old or new; return how many stay old."""
+        """Randomly keep or revert each unsynced sector and the length; return the sectors lost."""
         share = random.choice((0.0, 0.2, 0.5, 0.8, 1.0))
         kept = {sector for sector in sorted(self.dirty) if random.random() < share}
         length = random.choice((len(self.current), len(self.durable)))
@@ -132,7 +132,7 @@ class _Inode:
 
 
 class SimulatedFile:
-    """A handle; it dies with the machine."""
+    """An open file of a ``SimulatedDisk``. It becomes invalid when the machine crashes."""
 
     def __init__(self, disk: SimulatedDisk, path: str, inode: _Inode) -> None:
         self._disk = disk
@@ -182,11 +182,11 @@ class SimulatedFile:
 
 
 class SimulatedDisk:
-    """Implements ``Disk``. Paths are compared as strings; there are no links.
+    """A simulated ``seams.Disk``. Paths are compared as strings, and there are no links.
 
-    ``fault`` is asked before every operation with its name and path and may return an error to
-    raise. ``cut_power_at`` makes the operation with that number (counted from 0 among those that
-    change anything) raise PowerCut instead of happening.
+    ``fault`` is called before every operation with its name and path, and may return an error to
+    raise. ``cut_power_at`` makes the modifying operation with that number, counted from 0, raise
+    PowerCut instead of taking effect.
     """
 
     def __init__(self, random: Random) -> None:
@@ -199,22 +199,22 @@ class SimulatedDisk:
         self._locks: set[str] = set()
         self._dead = False
         self.crashes = 0
-        self.lost_sectors = 0  # unsynced ones that crashes took back
+        self.lost_sectors = 0  # unsynced sectors that crashes reverted
         self.dropped_sectors = 0  # marked clean by failed syncs without being written
         self.changes = 0
         self.cut_power_at: int | None = None
         self.fault: Callable[[str, str], OSError | None] | None = None
         self.trace: list[str] = []
-        self.free = 1 << 40  # bytes, as far as anybody asks; writing does not lessen it
+        self.free = 1 << 40  # the reported free bytes; writing does not reduce it
         self.capacity = 0  # bytes; if it is set, it replaces ``free`` and the disk can fill up
         self.foreign_bytes = 0  # of the capacity, used by another program
-        self.greed = 0.0  # the chance that it takes all free space just before a file grows
+        self.greed = 0.0  # the probability that it fills the disk just before a file grows
         self._removed: list[_Inode] = []  # files without a name that may still be open
 
-    # --- what tests do ---------------------------------------------------------------------------
+    # --- controls for tests -----------------------------------------------------------------------
     def crash(self) -> None:
-        """Cut power and boot again: open files and locks are gone, unsynced changes decided."""
-        # Also those without a name now: a removal that is not durable brings them back.
+        """Cut the power and reboot: drop open files and locks, and decide the unsynced changes."""
+        # Include unlinked files, because a removal that is not durable brings them back.
         unsynced = [inode for *_, inode in self._unsynced if inode is not None]
         inodes: dict[int, _Inode] = {}
         for held in (*self._durable_names.values(), *self._names.values(), *unsynced):
@@ -236,7 +236,7 @@ class SimulatedDisk:
         self.crashes += 1
 
     def kill(self) -> None:
-        """End the program alone: what it wrote is there, and as uncertain as before."""
+        """Kill only the process: its writes remain visible, but not yet durable."""
         self._removed.clear()
         self._locks.clear()
         self._dead = False
@@ -249,17 +249,17 @@ class SimulatedDisk:
         return sum(_in_sectors(len(one.current)) for one in (*self._names.values(), *self._removed))
 
     def fill(self, leaving_bytes: int = 0) -> None:
-        """Let another program take all free space but ``leaving_bytes``."""
+        """Simulate another program that takes all free space except ``leaving_bytes``."""
         assert self.capacity
         taken_bytes = self.capacity - self.used_bytes() - leaving_bytes
         self.foreign_bytes = max(self.foreign_bytes, taken_bytes)
 
     def unfill(self) -> None:
-        """Let the other program delete its files and stop."""
+        """Release the space that the simulated other program has taken."""
         self.foreign_bytes, self.greed = 0, 0.0
 
     def room_for(self, inode: _Inode, length: int) -> int:
-        """Return ``length``, or less if the file cannot become so long."""
+        """Return the length to which a file can grow, at most ``length``."""
         held_bytes = _in_sectors(len(inode.current))
         if not self.capacity or length <= held_bytes:
             return length
@@ -280,10 +280,10 @@ class SimulatedDisk:
         self.dropped_sectors += inode.fail_sync(self._random)
 
     def flip(self, path: str, offset: int, mask: int = 1) -> None:
-        """Damage one byte on the platter."""
+        """Corrupt one byte of a file, both in the cache and on the disk."""
         inode = self._names[path]
         for content in (inode.current, inode.durable):
-            if offset < len(content):  # else it is not there yet
+            if offset < len(content):  # otherwise it is not written yet
                 content[offset] ^= mask
 
     def cut_file(self, path: str, length: int) -> None:
@@ -308,7 +308,7 @@ class SimulatedDisk:
         return other
 
     def enter(self, operation: str, path: str) -> None:
-        """Count, trace, and fail if this operation is to fail."""
+        """Count and trace an operation, and raise its injected fault if there is one."""
         if self._dead:
             raise PowerCut
         if self.fault is not None and (error := self.fault(operation, path)) is not None:
@@ -322,7 +322,7 @@ class SimulatedDisk:
             self._dead = True
             raise PowerCut
 
-    # --- the seam --------------------------------------------------------------------------------
+    # --- the Disk seam ----------------------------------------------------------------------------
     def open(self, path: str, *, create: bool = False) -> SimulatedFile:
         if create:
             self.enter("create", path)
@@ -359,7 +359,7 @@ class SimulatedDisk:
         self._unsynced.append(("unlink", path, path, None))
 
     def mkdir(self, path: str) -> None:
-        """The contract makes new directories durable at once, so a crash never loses one."""
+        """Create a directory. The ``Disk`` contract makes it durable at once."""
         if path in self._directories:
             return
         self.enter("mkdir", path)
@@ -439,7 +439,7 @@ class SimulatedDisk:
             _remove_below(root, self._durable_names, self._durable_directories)
 
     def _settle(self, change: tuple[str, str, str, _Inode | None]) -> None:
-        """Make one change of names durable."""
+        """Make one directory change durable."""
         kind, source, target, inode = change
         if kind == "unlink":
             self._durable_names.pop(source, None)

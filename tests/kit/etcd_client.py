@@ -1,4 +1,4 @@
-"""The client of the fault tests with more calls, and ways to send what no client would."""
+"""The etcd client of the Jepsen tests, with more calls and with raw requests."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ class EtcdClient(jepsen.client.EtcdClient):
         self.address = address
 
     def wait_connected(self, timeout_s: float = TIMEOUT_S) -> None:
-        """Return when the member can be called again: until then, calls fail at once."""
+        """Wait until the channel has reconnected. Until then, calls fail immediately."""
         grpc.channel_ready_future(self._channel).result(timeout_s)
 
     def raw(self, path: str, request: bytes, timeout_s: float = TIMEOUT_S) -> bytes:
-        """Send one unary request as bytes to any method path; raise ``Refused`` for any error."""
+        """Send one unary request as bytes to any method path, and return the response's bytes."""
         try:
             answer: bytes = self._channel.unary_unary(path)(request, timeout=timeout_s)
         except grpc.RpcError as error:

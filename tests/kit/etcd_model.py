@@ -1,7 +1,7 @@
-"""A tiny model of etcd's store, written for obviousness: the whole history in one list.
+"""A tiny model of etcd's store, written for clarity: the whole history is one list.
 
-It answers the same protobuf requests as the real service, one after another, and is the oracle of
-the random differential test. Headers carry the revision only.
+It serves the same protobuf requests as the real service, one at a time, and is the oracle of the
+random differential test. Response headers carry only the revision.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Record:
 
 @dataclass(frozen=True)
 class Plan:
-    """Which branch of a transaction runs; decided for nested ones too before anything does."""
+    """The branch of a transaction that runs. Nested ones are decided too before anything runs."""
 
     taken: bool
     operations: list[tuple[rpc.RequestOp, Plan | None]]

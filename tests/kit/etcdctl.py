@@ -1,4 +1,4 @@
-"""Runs the unmodified etcdctl, 3.5.1 unless told otherwise, and makes its output comparable."""
+"""Runs the real etcdctl, 3.5.1 by default, and normalizes its output for comparison."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def etcdctl_json(endpoint: str, *arguments: str) -> Any:
 
 
 class FollowedCommand:
-    """An etcdctl command that does not end by itself, with its output so far."""
+    """A long-running etcdctl command, such as a watch, whose output the test follows."""
 
     def __init__(self, endpoint: str, *arguments: str, version: EtcdVersion = OLDER) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="etcdctl-")
@@ -67,11 +67,11 @@ class FollowedCommand:
         return self._path.read_text()
 
     def until(self, text: str, timeout_s: float = TIMEOUT_S) -> None:
-        """Return as soon as the output contains ``text``."""
+        """Wait until the output contains ``text``."""
         eventually(lambda: text in self.text(), f"{text!r} in the output", timeout_s)
 
     def up_to(self, *texts: str, timeout_s: float = TIMEOUT_S) -> str:
-        """Return the output up to the first of ``texts``, all of it if the command ends before."""
+        """Return the output up to the first of ``texts``, or all if the command exits first."""
 
         def found() -> list[str]:
             ended = self._process.poll() is not None
@@ -85,7 +85,7 @@ class FollowedCommand:
             raise NeverHappened(f"{error}; {self.text()!r}") from None
 
     def lines(self, count: int, timeout_s: float = TIMEOUT_S) -> list[str]:
-        """Return the first ``count`` lines of output as soon as there are so many."""
+        """Wait for ``count`` lines of output, and return them."""
 
         def enough() -> list[str]:
             lines = self.text().splitlines()

@@ -1,4 +1,4 @@
-"""A replica that answers from memory, for tests of the layers above the node."""
+"""An in-memory fake replica, for tests of the layers above the replica."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dqlite_py.replica.contract import LeadershipListener, Member, ReplicaStatus
 
 
 class FakeReplica:
-    """Implements ReplicaPort; tests set its attributes to say what the cluster looks like."""
+    """A fake ``ReplicaPort``. Tests set its attributes to describe the cluster."""
 
     def __init__(self) -> None:
         self.member_id = 11

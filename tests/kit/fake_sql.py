@@ -1,7 +1,7 @@
-"""A double of the service ``dqlite.v1.SQL``: grpcio's server over plain SQLite, in this process.
+"""A fake of the service ``dqlite.v1.SQL``: an in-process grpcio server over plain SQLite.
 
-It answers as the real one does, in milliseconds, and fails on demand: ``fail_next`` lets a call
-break before or after it took effect, which real servers do only when they please.
+It responds like the real service, within milliseconds, and fails on demand: ``fail_next`` makes a
+call fail before or after it takes effect, which is hard to arrange with real servers.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ BACKUP_PIECE_BYTES = 64 * 1024
 
 @dataclass(frozen=True)
 class Fault:
-    """How the next call of ``method`` ends; ``done``: after it took effect."""
+    """The error for the next call of ``method``; with ``done``, after taking effect."""
 
     method: str
     code: grpc.StatusCode
@@ -44,7 +44,7 @@ class Fault:
 
 
 class FakeSql:
-    """A context manager; ``address`` is where it listens."""
+    """The fake SQL server, as a context manager. It listens on ``address``."""
 
     def __init__(self, users: dict[str, str] | None = None) -> None:
         self.users = users or {}
@@ -109,7 +109,7 @@ class FakeSql:
         self._scratch.cleanup()
 
     def forget(self) -> None:
-        """Close all databases; there are none afterwards."""
+        """Close and drop all databases."""
         while self._databases:
             self._databases.popitem()[1].close()
 
@@ -127,7 +127,7 @@ class FakeSql:
         self.faults.append(Fault(method, code, detail, done))
 
     def _admitted(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Count the call, see who makes it, and let it fail if a test wants that."""
+        """Wrap a handler to record the call, check its token, and inject the pending fault."""
 
         def before(request: Any, context: grpc.ServicerContext) -> Any:
             self.calls.append(name)
@@ -230,7 +230,7 @@ class FakeSql:
         arrived: SimpleQueue[sql_pb2.TransactRequest | None],
         context: grpc.ServicerContext,
     ) -> Generator[sql_pb2.TransactResponse, None, bool]:
-        """Answer until the transaction is over; return whether it took too long."""
+        """Serve a transaction's requests until it ends; return whether it timed out."""
         database.begin(begin)
         try:
             is_known = database.is_known(begin.idempotency_key)

@@ -1,7 +1,7 @@
-"""One database of the fake SQL service: a file of SQLite under the server's own rules.
+"""One database of the fake SQL service: a SQLite file under the real server's rules.
 
-What a statement may do, what it answers and how keys are remembered is the product's code. Missing
-is everything that a cluster adds: the log, other members, and speculation.
+Authorization of statements, results and idempotency keys use the product's code. Everything that a
+cluster adds is missing: the log, other members and speculation.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PIECE_ROWS = 50
 
 
 class FakeDatabase:
-    """``writer`` is held by whoever writes. Each commit of changes is an entry."""
+    """A database of the fake service. Writers hold ``writer``; each commit is a log entry."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -54,7 +54,7 @@ class FakeDatabase:
         return 2 * self.entry
 
     def execute(self, request: sql_pb2.ExecuteRequest) -> sql_pb2.ExecuteResponse:
-        """Run a request wholly or not. Raises StatementError, InvalidKey or KeyForgotten."""
+        """Run a request atomically. Raises StatementError, InvalidKey or KeyForgotten."""
         self.begin()
         try:
             outcome = self._machine.execute(self._session, SqlCommand(request))
@@ -79,17 +79,17 @@ class FakeDatabase:
             self._session.execute("COMMIT")
 
     def rollback(self) -> None:
-        # The server of a call that was given up may have gone.
+        # The server may have shut down while a cancelled call was still running.
         with suppress(apsw.ConnectionClosedError):
             if self.open:
                 self._session.execute("ROLLBACK")
 
     def is_known(self, key: str) -> bool:
-        """Tell whether a transaction with this key has been committed."""
+        """Return whether a transaction with this idempotency key has been committed."""
         return idempotency.find_record(self._session, key, b"") is not None
 
     def remember(self, key: str) -> None:
-        """Write down that the open transaction is committed under this key."""
+        """Store the idempotency key of the open transaction."""
         idempotency.store_record(self._session, key, self.entry, b"", b"")
 
     def step(self, request: sql_pb2.TransactRequest) -> sql_pb2.Result:
@@ -113,11 +113,11 @@ class FakeDatabase:
         )
 
     def end(self) -> None:
-        """Raise StatementError if a foreign key was left for later."""
+        """Raise StatementError if a deferred foreign key constraint is violated."""
         StatementRunner(self._session, is_late=bool, max_result_bytes=0).end()
 
     def query(self, request: sql_pb2.QueryRequest) -> list[sql_pb2.QueryResponse]:
-        """Return the rows of a statement that reads, all of one moment, in pieces."""
+        """Run a read-only statement on one snapshot, and return its rows in chunks."""
         try:
             session = self._readers.get_nowait()
         except Empty:
@@ -136,7 +136,7 @@ class FakeDatabase:
         return found
 
     def content(self) -> bytes:
-        """Return the database as a file, of one moment."""
+        """Return a consistent copy of the database file."""
         copy, session = apsw.Connection(":memory:"), self._connect()
         with copy.backup("main", session, "main") as backup:
             backup.step()
@@ -163,7 +163,7 @@ class FakeDatabase:
         return sql_pb2.RestoreResponse(version=self.version)
 
     def close(self) -> None:
-        with self.writer:  # the call of a client that has gone may still roll back
+        with self.writer:  # the call of a disconnected client may still be rolling back
             self._session.close()
         while not self._readers.empty():
             self._readers.get().close()

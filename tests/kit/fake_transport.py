@@ -1,4 +1,4 @@
-"""A connection without a socket: what asyncio would do between a protocol and its peer."""
+"""An in-memory asyncio transport, with which a test plays the peer of a protocol."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ import h11
 
 
 class FakeTransport(asyncio.Transport):
-    """The server's end. The peer takes all that is written unless it is ``stalled``."""
+    """The server's end of a fake connection. The peer reads all output unless it is ``stalled``."""
 
     def __init__(self, protocol: Any, extra: dict[str, Any] | None = None) -> None:
         super().__init__(extra)
         self.protocol = protocol
         self.secure = False  # TLS has no half-closed connections
-        self.sent = bytearray()  # what the peer has taken
+        self.sent = bytearray()  # what the peer has read
         self.unsent = bytearray()
         self.stalled = False
         self.reading = True
         self.closing = False
         self.lost = False
         self.aborted = False
-        self.ended = False  # the server said that it sends no more
+        self.ended = False  # the server has half-closed
         self._held = bytearray()  # sent by the peer while reading was paused
         self._high = 65536
         self._paused_writing = False
 
-    # --- what the protocol calls ---------------------------------------------------------------
+    # --- methods for the protocol -----------------------------------------------------------------
     def write(self, data: Any) -> None:
         assert not self.ended
         if self.closing:
@@ -76,24 +76,24 @@ class FakeTransport(asyncio.Transport):
         self.unsent.clear()
         self._lose(None)
 
-    # --- what the peer does --------------------------------------------------------------------
+    # --- actions of the peer ----------------------------------------------------------------------
     def connect(self) -> None:
         self.protocol.connection_made(self)
 
     def receive(self, data: bytes) -> None:
-        """The peer sends; it waits in the kernel while the server does not read."""
+        """Deliver bytes from the peer. They are buffered while the server has paused reading."""
         if not self.reading:
             self._held += data
         elif not self.closing:
             self.protocol.data_received(data)
 
     def end(self) -> None:
-        """The peer sends no more."""
+        """Half-close the connection from the peer's side."""
         if not self.protocol.eof_received():
             self.close()
 
     def take(self, size: int) -> None:
-        """The peer reads ``size`` bytes."""
+        """Let the peer read ``size`` bytes of the server's output."""
         self.sent += self.unsent[:size]
         del self.unsent[:size]
         if self._paused_writing and len(self.unsent) <= self._high // 4:
@@ -103,7 +103,7 @@ class FakeTransport(asyncio.Transport):
             self._lose(None)
 
     def reset(self) -> None:
-        """The peer is gone."""
+        """Simulate a connection reset by the peer."""
         self.closing = True
         self._lose(ConnectionResetError())
 
@@ -114,13 +114,13 @@ class FakeTransport(asyncio.Transport):
 
 
 async def settle(rounds: int = 30) -> None:
-    """Let everything run that can run without time passing."""
+    """Run the event loop until it is idle, without advancing the time."""
     for _ in range(rounds):
         await asyncio.sleep(0)
 
 
 class Reply:
-    """One answer as a client sees it."""
+    """One HTTP/1.1 response as a client sees it."""
 
     def __init__(self, response: h11.Response) -> None:
         self.status = response.status_code
@@ -131,7 +131,7 @@ class Reply:
 
 
 def replies(data: bytes, *methods: str) -> list[Reply]:
-    """Parse what a server sent in answer to requests with these methods."""
+    """Parse a server's responses to requests with these HTTP methods."""
     result: list[Reply] = []
     client = h11.Connection(h11.CLIENT)
     client.receive_data(data)
@@ -143,7 +143,7 @@ def replies(data: bytes, *methods: str) -> list[Reply]:
             try:
                 event = client.next_event()
             except h11.RemoteProtocolError:
-                return result  # cut short
+                return result  # truncated
             if isinstance(event, h11.Response):
                 result.append(Reply(event))
             elif isinstance(event, h11.Data):

@@ -18,7 +18,7 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 
 
 class Hostile(NamedTuple):
-    """A query. ``setup`` runs before it, and may be refused as well."""
+    """A hostile query. ``setup`` runs before it, and may be rejected as well."""
 
     sql: str
     parameters: Any = ()
@@ -30,7 +30,7 @@ def _text(size: int, letter: str = "a") -> str:
 
 
 def quadratic_call(random: Random) -> str:
-    """Return a call that takes SQLite's own function minutes or hours."""
+    """Return a function call that takes minutes or hours with SQLite's built-in implementation."""
     large, half = _text(4_000_000), _text(random.choice((40_000, 2_000_000)))
     keys = f"(SELECT json_group_object(i, 0) FROM ({ENDLESS} SELECT i FROM n LIMIT 200000))"
     name = random.choice(("{}", '"{}"', "[{}]", "{} /* ( */ ")).format

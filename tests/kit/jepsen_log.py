@@ -1,4 +1,4 @@
-"""Histories written by hand."""
+"""A builder for hand-written Jepsen histories."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SECOND_NS = 1_000_000_000
 
 
 class Log:
-    """Writes a history by hand, one operation after the other, one second each."""
+    """Builds a history of sequential operations for tests of the checkers."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []

@@ -1,4 +1,4 @@
-"""Spoils real histories in ways in which a store would be wrong."""
+"""Mutations of recorded histories that simulate the bugs of an incorrect store."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ DATA = Path(__file__).resolve().parent.parent / "jepsen" / "data"
 SAMPLES = 40
 READS = ("read", "range", "list")
 Mutation = Callable[[random.Random, list[Event]], list[Event] | None]
-"""Returns None if the history has no place for it."""
+"""Returns the mutated history, or None if the mutation does not apply to it."""
 
 
 def real(workload: str) -> list[Event]:
-    """The beginning of a history that our servers left."""
+    """Return the start of a history recorded from real servers."""
     return list(
         parse(gzip.decompress((DATA / f"{workload}.jsonl.gz").read_bytes()).decode().split("\n"))
     )
 
 
 def changed(events: Sequence[Event], *edits: Event) -> list[Event]:
-    """Return the history with some events in place of those with their indexes."""
+    """Return the history with ``edits`` replacing the events that have the same indexes."""
     by_index = {event.index: event for event in edits}
     return [by_index.get(event.index, event) for event in events]
 
@@ -41,7 +41,7 @@ def only_reads(operation: Operation) -> bool:
 
 
 def stale_answer(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A read repeats an old answer although a newer one was given in between."""
+    """Make a read repeat an old result although a newer one was returned in between."""
     groups: dict[str, list[Operation]] = {}
     for each in pair(events):
         if each.is_ok and only_reads(each) and not each.serializable:
@@ -63,7 +63,7 @@ def stale_answer(rng: random.Random, events: list[Event]) -> list[Event] | None:
 
 
 def refused_write(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A client is told that its write did not happen, although others saw it."""
+    """Report a write as failed although other clients saw its effect."""
     shown = Counter(
         number
         for each in pair(events)
@@ -85,7 +85,7 @@ def refused_write(rng: random.Random, events: list[Event]) -> list[Event] | None
 
 
 def written_value(operation: Operation) -> str | None:
-    """Return a number that another answer has if and only if this write was seen."""
+    """Return a number that appears in another response if and only if this write was seen."""
     request = operation.request
     if operation.f == "put":
         return str(operation.revision)
@@ -95,7 +95,7 @@ def written_value(operation: Operation) -> str | None:
 
 
 def lost_element(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A read lacks an element that a read before it had."""
+    """Remove an element from a read although an earlier read returned it."""
     reads = [each for each in pair(events) if each.f == "read" and each.is_ok]
     places = [
         (new, element)
@@ -114,7 +114,7 @@ def lost_element(rng: random.Random, events: list[Event]) -> list[Event] | None:
 
 
 def revived_element(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A cluster that was brought back has a write from behind the moment that it is of."""
+    """Make a restored cluster return a write from after its recovery point."""
     cut = next(event for event in events if event.f == "cut")
     last = cut.value["detail"]["last"]
     gone = [
@@ -137,7 +137,7 @@ def revived_element(rng: random.Random, events: list[Event]) -> list[Event] | No
 
 
 def torn_transaction(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A read sees the pages of a large transaction, but for the last ones."""
+    """Make a read see a large transaction without its last pages."""
     places = [
         event
         for event in events
@@ -183,7 +183,7 @@ def repeated_response(rng: random.Random, events: list[Event]) -> list[Event] | 
 
 
 def vanished_key(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A key on a lease is not there, although it is seen afterwards."""
+    """Make a leased key disappear although it is seen again later."""
     seen = [each for each in pair(events) if each.f == "observe" and each.is_ok and each.answer]
     keys = {each.key for each in pair(events) if each.f == "put" and each.is_ok}
     places = [
@@ -199,7 +199,7 @@ def vanished_key(rng: random.Random, events: list[Event]) -> list[Event] | None:
 
 
 def turned_judgement(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A user is served who was denied, or denied who was served."""
+    """Invert one authorization decision."""
     turned = {"done": "denied", "denied": "done"}
     places = [
         event
@@ -214,7 +214,7 @@ def turned_judgement(rng: random.Random, events: list[Event]) -> list[Event] | N
 
 
 def open_fence(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A guarded write is accepted after the lock was given up."""
+    """Accept a fenced write after its lock was released."""
     given_up = {
         (event.value["lock_key"], event.value["token"]): event.index
         for event in events
@@ -234,7 +234,7 @@ def open_fence(rng: random.Random, events: list[Event]) -> list[Event] | None:
 
 
 def shut_fence(rng: random.Random, events: list[Event]) -> list[Event] | None:
-    """A guarded write of somebody who holds the lock is refused."""
+    """Reject a fenced write of the current lock holder."""
     places = [
         event
         for event in events

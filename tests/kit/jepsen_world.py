@@ -1,8 +1,8 @@
-"""A correct store with concurrent clients, simulated: where the checkers' good histories come from.
+"""A simulated correct store with concurrent clients, which generates valid histories.
 
-Each request takes effect at one moment between its invocation and its completion. Some answers
-are lost: such a request takes effect at once, long after, or never. The store here is written
-apart from ``jepsen.model``, so that the two can disagree.
+Each request takes effect at one moment between its invocation and its completion. Some responses
+are lost; such a request takes effect immediately, much later, or never. The store is written
+independently of ``jepsen.model``, so that a bug in one shows as a disagreement.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event
 
 Answer = tuple[Any, dict[str, Any]]
-"""The value of the completion, and its extra."""
+"""The value of a completion event, and its ``extra`` fields."""
 
 
 @dataclass(frozen=True)
 class Ask:
-    """What a client asks for, and what the store does when it takes effect."""
+    """A client's request, and the function that applies it to the store."""
 
     f: str
     value: Any
@@ -91,7 +91,7 @@ class SmallStore:
 
 @dataclass
 class Weather:
-    """How often answers are lost and requests refused; times in arbitrary units."""
+    """The probabilities of lost responses and rejected requests, and the latencies."""
 
     unknown: float = 0.05
     refused: float = 0.02
@@ -101,7 +101,7 @@ class Weather:
 
 
 class World:
-    """Clients on virtual time, each with one request after the other."""
+    """Runs simulated clients on virtual time. Each sends one request at a time."""
 
     def __init__(self, rng: random.Random, asks: Iterator[Ask], clients: int, weather: Weather):
         self.events: list[Event] = []
@@ -165,14 +165,14 @@ def simulate(
     clients: int = 8,
     weather: Weather | None = None,
 ) -> list[Event]:
-    """Run the requests of ``asks`` from several clients and return what they recorded."""
+    """Run the requests from several clients, and return the recorded history."""
     world = World(rng, asks, clients, weather or Weather())
     world.run()
     return world.events
 
 
 def renumber(events: list[Event]) -> list[Event]:
-    """Give events the indexes of their places, after a test has edited the list."""
+    """Renumber events by their positions, after a test has edited the list."""
     return [replace(event, index=place) for place, event in enumerate(events)]
 
 

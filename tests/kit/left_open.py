@@ -1,6 +1,6 @@
-"""A plugin of pytest that names the tests that leave files or sockets open.
+"""A pytest plugin that names the tests that leave files or sockets open.
 
-A later test would be blamed for them: when Python finds the garbage, or when there are too many.
+Otherwise a later test would be blamed, when Python collects the garbage or descriptors run out.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 
 from tests.kit import starter
 
-with suppress(ImportError):  # its first loop opens a pipe for signals that stays
+with suppress(ImportError):  # its first loop opens a signal pipe that stays open
     import uvloop
 
     uvloop.new_event_loop().close()
@@ -29,15 +29,15 @@ SHARED: set[tuple[str, str]] = set()
 
 
 def open_files() -> set[tuple[str, str]]:
-    """Return the number and the kind, path or inode of each open file and socket.
+    """Return the descriptor number and the target of each open file and socket.
 
-    Those of the kernel are left out: grpcio keeps some for good, and a loop has sockets besides.
-    So are files of libraries, such as fonts.
+    Anonymous inodes are omitted: grpcio keeps some forever, and a leaked event loop also has
+    sockets. So are files of libraries, such as fonts.
     """
     found = set()
     if OPEN_FILES.exists():
         for number in os.listdir(OPEN_FILES):
-            with suppress(FileNotFoundError):  # the listing's own
+            with suppress(FileNotFoundError):  # the descriptor of the listing itself
                 found.add((number, os.readlink(OPEN_FILES / number)))
     held = {str(one) for one in starter.HELD}
     return {
@@ -49,7 +49,7 @@ def open_files() -> set[tuple[str, str]]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Iterator[None]:
-    """Let what serves several modules stay open after each."""
+    """Allow session and package fixtures to keep their files open across modules."""
     if fixturedef.scope not in ("session", "package"):
         return (yield)
     before = open_files()
@@ -83,7 +83,7 @@ def _left_open_by(request: pytest.FixtureRequest) -> Iterator[dict[tuple[str, st
 def _closes_what_it_opens(
     request: pytest.FixtureRequest, _left_open_by: dict[tuple[str, str], str]
 ) -> Iterator[None]:
-    """Let what a test dropped without closing it be its own error, not that of a later test."""
+    """Attribute files that a test leaks to that test, instead of a later one."""
     before = open_files()
     yield
     if open_files() - before:

@@ -1,4 +1,4 @@
-"""Calls of the lock and election services of one member, each on a thread if it may wait."""
+"""A client of one member's lock and election services. Blocking calls can run in threads."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class LockClient:
         self._threads.shutdown()
 
     def call(self, path: str, request: Any, response: Any, timeout_s: float = TIMEOUT_S) -> Any:
-        """Send one request; raise ``Refused`` for any error."""
+        """Send one request and return its response; any gRPC error is translated and raised."""
         try:
             return self._stub(path, response)(request, timeout_s, self._metadata)
         except grpc.RpcError as error:
@@ -51,7 +51,7 @@ class LockClient:
         return self._threads.submit(self.lock, name, lease_id, timeout_s)
 
     def lock_until_cancelled(self, name: bytes, lease_id: int) -> Callable[[], object]:
-        """Begin a lock; return what cancels it."""
+        """Start a Lock call, and return a function that cancels it."""
         stub = self._stub(LOCK + "Lock", lock.LockResponse)
         call = stub.future(lock.LockRequest(name=name, lease=lease_id), WAIT_S, self._metadata)
         return call.cancel  # type: ignore[no-any-return]
@@ -90,7 +90,7 @@ class LockClient:
         return found.kv
 
     def observe(self, name: bytes) -> Iterator[kv_pb2.KeyValue]:
-        """Yield what an observer is told, for ``WAIT_S`` at most."""
+        """Yield the leaders that an Observe stream reports, for at most ``WAIT_S``."""
         stub = self._channel.unary_stream(
             ELECTION + "Observe",
             request_serializer=lambda message: message.SerializeToString(),

@@ -1,4 +1,4 @@
-"""A Raft log driven together with a model of what it must hold after a crash."""
+"""A Raft log paired with a model of what it must contain after a crash."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ START = LogManifest(1, 0, 0, ConfState((1,)))
 
 @dataclass(frozen=True)
 class Expected:
-    """What the log must hold; ``commit_least`` is the highest commit index made durable."""
+    """The expected state of the log, including the highest commit index known to be durable."""
 
     manifest: LogManifest = START
     entries: tuple[Entry, ...] = ()
@@ -49,9 +49,9 @@ class Expected:
 
 
 class DrivenLog:
-    """Does an operation on the log and the model; ``before`` and ``after`` bound an unfinished one.
+    """Applies each operation to both the log and the model.
 
-    All operations of one step are atomic: a crash leaves the log as before or as after.
+    Every operation is atomic: a crash must leave the log equal to either ``before`` or ``after``.
     """
 
     def __init__(self, disk: SimulatedDisk) -> None:
@@ -87,7 +87,7 @@ class DrivenLog:
         self._do(after, lambda: self.storage.publish(self.storage.write(batches)))
 
     def commit(self, index: int) -> None:
-        """Move the commit index without a sync, as Raft asks when nothing else changed."""
+        """Advance the commit index without a sync, as Raft requests when nothing else changed."""
         after = replace(self.before, commit=index)
         batch = AppendBatch((), after.hard_state(), must_sync=False)
         self._do(after, lambda: self.storage.publish(self.storage.write((batch,))))
@@ -143,7 +143,7 @@ class DrivenLog:
         self.reopen()
 
     def reopen(self) -> None:
-        """Start after a stop or a crash and compare; the model becomes what was found."""
+        """Reopen the log after a stop or crash, compare it with the model, and adopt it."""
         found = manifest.load(self.disk, DIRECTORY)
         assert found is not None
         self.storage = RaftStorage.open(self.disk, LOG, found, SMALL, create=False)
@@ -188,7 +188,7 @@ def read_all(storage: RaftStorage) -> tuple[Entry, ...]:
 
 
 def payload(random: Random) -> bytes:
-    """Return data of a length that matters: empty, small, long runs of zeros, beyond a segment."""
+    """Return an interesting random payload: empty, small, all zeros, or over a segment."""
     length = random.choice((0, 1, 7, 8, 100, 300, 700, 1500, 5000))
     kind = random.randrange(3)
     if kind == 0:

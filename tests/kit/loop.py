@@ -1,8 +1,8 @@
-"""An event loop on virtual time, with clocks and workers that live on it.
+"""An event loop on virtual time, with simulated clocks and worker threads.
 
-Time stands still while anything is ready to run and jumps to the next timer otherwise, so a
-simulated hour takes as long as its computation. Nothing here depends on real time, threads or
-object addresses: one seed gives one run.
+Time stands still while any callback is ready, and otherwise jumps to the next timer, so a simulated
+hour takes only its computation time. Nothing depends on real time, threads or object addresses, so
+a seed reproduces a run.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ LatencyOf = Callable[[random.Random, str], float]
 
 
 class Deadlock(RuntimeError):
-    """Everything waits and nothing is scheduled: virtual time has nowhere to go."""
+    """Every task is waiting and no timer is scheduled, so virtual time cannot advance."""
 
 
 class _Task(asyncio.Task[Any]):
@@ -43,7 +43,7 @@ class _Task(asyncio.Task[Any]):
 
 
 class _JumpingSelector:
-    """Stands where a selector would wait for sockets: waiting moves the clock."""
+    """Replaces the loop's selector: instead of waiting for sockets, it advances the clock."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
@@ -80,7 +80,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._now_s = max(self._now_s, self._scheduled[0].when())
 
     def stall(self, seconds: float) -> None:
-        """Move the clock without running a timer, as a callback that takes so long would."""
+        """Advance the clock without running timers, to simulate a slow callback."""
         self._now_s += seconds
 
     def _make_task(self, loop: asyncio.AbstractEventLoop, coro: Any, **kwargs: Any) -> Any:
@@ -100,10 +100,10 @@ def run_virtual(
     limit_s: float | None = 3600.0,
     start_s: float = 0.0,
 ) -> T:
-    """Run ``main()`` on a new virtual loop; ``limit_s`` of virtual time end it with TimeoutError.
+    """Run ``main()`` on a new virtual loop; raise TimeoutError after ``limit_s`` of virtual time.
 
-    Errors that asyncio would only log (a failed callback, an exception nobody fetched) fail the
-    run.
+    Errors that asyncio would only log, such as a failed callback or an unretrieved exception, fail
+    the run.
     """
     loop = VirtualLoop(start_s)
     unhandled: list[dict[str, Any]] = []
@@ -133,10 +133,10 @@ def _cancel_all(loop: asyncio.AbstractEventLoop) -> None:
 
 
 class SimClock:
-    """One node's clock on a virtual loop, as ``seams.Clock``.
+    """One node's ``seams.Clock`` on a virtual loop.
 
-    ``drift`` is how many of its seconds pass in one of the loop's; ``offset_s`` what it showed
-    at the loop's time 0; ``wall_offset_s`` likewise for wall time.
+    ``drift`` is its rate relative to the loop's time. ``offset_s`` and ``wall_offset_s`` are its
+    monotonic and wall-clock readings at the loop's time 0.
     """
 
     def __init__(
@@ -160,16 +160,16 @@ class SimClock:
 
 
 def quick_jobs(rng: random.Random, name: str) -> float:
-    """Latency of a job in seconds: mostly tens of microseconds, now and then milliseconds."""
+    """Return a job's latency in seconds: mostly tens of microseconds, sometimes milliseconds."""
     return rng.uniform(10e-6, 100e-6) if rng.random() < 0.95 else rng.uniform(1e-3, 5e-3)
 
 
 class SimWorkers:
-    """One node's worker threads on a virtual loop, as ``seams.WorkerFactory``.
+    """One node's simulated worker threads, as a ``seams.WorkerFactory``.
 
-    Each job runs at once, on the event loop, at a virtual time chosen from the seed; jobs of one
-    worker run in order, those of several interleave. ``stop`` is the node's death: no queued job
-    runs after it and no future settles.
+    Each job runs atomically on the event loop, at a virtual time derived from the seed. The jobs of
+    one worker run in order, and those of different workers interleave. ``stop`` simulates the
+    node's crash: afterwards no queued job runs and no future completes.
     """
 
     def __init__(
@@ -222,7 +222,7 @@ class SimWorker:
         return future
 
     def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run ``job`` on the spot in half of the cases in which a thread's owner would."""
+        """Run ``job`` inline in half of the cases in which a real worker would."""
         on_the_spot = not self._jobs and self._rng.random() < 0.5
         if not on_the_spot:
             return self.run(job)
@@ -253,9 +253,9 @@ class SimWorker:
         result, error = None, None
         try:
             result = job()
-        except Exception as raised:  # handed to whoever waits, as a thread would
+        except Exception as raised:  # passed to the waiter, as a real worker does
             error = raised
-        # The job itself may have been the node's death.
+        # The job itself may have crashed the node.
         if not self._owner.stopped and not future.done():
             if error is not None:
                 future.set_exception(error)

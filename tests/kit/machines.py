@@ -1,7 +1,7 @@
-"""Machines of their own addresses: network namespaces joined by a switch that no other one reaches.
+"""Simulated machines with their own addresses: network namespaces on an isolated bridge.
 
-So commands run as a page of the docs has them, whatever this machine's own addresses and ports are.
-Only what is made here is removed, and only processes started here are ended.
+Commands can therefore run exactly as the docs show them, whatever the host's addresses and ports
+are. Only namespaces and processes created here are removed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ STOP_TIMEOUT_S = 10.0
 
 
 def why_no_machines() -> str:
-    """Return why there can be none here; empty if there can."""
+    """Return why network namespaces cannot be created here, or "" if they can."""
     if os.geteuid() != 0 or shutil.which("ip") is None:
         return "network namespaces need root and Debian's iproute2"
     probe = f"dqlite-probe-{os.getpid()}"
@@ -40,20 +40,20 @@ def _ip(*words: str) -> None:
 
 
 class Machine:
-    """One machine: an address, a folder to work in, and at most one server."""
+    """One simulated machine: an address, a working directory, and at most one server."""
 
     def __init__(self, space: str, folder: Path) -> None:
         self._inside = ["ip", "netns", "exec", space, "bash", "-c"]
         self.folder = folder
         self._log = folder / "log"
         self._server: subprocess.Popen[bytes] | None = None
-        # The commands of the docs, as `. .venv/bin/activate` puts them on the path.
+        # Put the commands of the docs on the path, as `. .venv/bin/activate` does.
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = {**os.environ, "PATH": path}
         folder.mkdir()
 
     def run(self, text: str, timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
-        """Run commands as typed, to their end."""
+        """Run shell commands on the machine, and wait for them to finish."""
         return subprocess.run(
             [*self._inside, text],
             cwd=self.folder,
@@ -65,7 +65,7 @@ class Machine:
         )
 
     def serve(self, text: str) -> None:
-        """Start the server that a command as typed starts."""
+        """Start a server in the background from a shell command."""
         assert self._server is None or self._server.poll() is not None
         with self._log.open("wb") as log:
             self._server = subprocess.Popen(
@@ -79,7 +79,7 @@ class Machine:
             )
 
     def wait_for(self, text: bytes = READY_TEXT, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Return once the server's log has ``text``."""
+        """Wait until the server's log contains ``text``."""
         deadline = time.monotonic() + timeout_s
         while text not in self._log.read_bytes():
             said = self._log.read_text(errors="replace")[-3000:]
@@ -91,19 +91,19 @@ class Machine:
             time.sleep(0.05)
 
     def ended(self, timeout_s: float = READY_TIMEOUT_S) -> str:
-        """Return what the server said before it ended by itself."""
+        """Wait for the server to exit on its own, and return its log."""
         assert self._server is not None
         self._server.wait(timeout_s)
         return self._log.read_text(errors="replace")
 
     def die(self) -> None:
-        """Lose power: the server is killed."""
+        """Simulate a power loss by killing the server."""
         if self._server is not None and self._server.poll() is None:
             os.killpg(self._server.pid, signal.SIGKILL)
             self._server.wait(STOP_TIMEOUT_S)
 
     def lose_disk(self) -> None:
-        """Lose power and everything in the folder."""
+        """Kill the server and delete everything in the machine's directory."""
         self.die()
         shutil.rmtree(self.folder)
         self.folder.mkdir()
@@ -157,5 +157,5 @@ class Machines:
         for machine in self.all:
             machine.die()
         for space in (*(end.space for end in self.ends), self._switch):
-            with suppress(subprocess.CalledProcessError):  # it was not made
+            with suppress(subprocess.CalledProcessError):  # it was never created
                 _ip("netns", "del", space)

@@ -12,7 +12,7 @@ from dqlite_py.replica.contract import LeadershipListener, Member
 
 
 class MemberListReplica:
-    """Leads always, or points at ``leader``; membership changes apply at once."""
+    """A fake replica that is the leader unless ``leader`` is given. Changes apply immediately."""
 
     cluster_id = 99
 
@@ -20,7 +20,7 @@ class MemberListReplica:
         self.member_id = member_id
         self.leader = leader
         self.is_leader = leader is None
-        self.older: list[Member] = []  # of a version that knows no witnesses
+        self.older: list[Member] = []  # members whose version has no witnesses
         self.records: list[Member] = [
             Member(1, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:2",), False)
         ]
@@ -31,7 +31,7 @@ class MemberListReplica:
         self.listeners: list[LeadershipListener] = []
         self.promoted: list[int] = []
         self.promotion = asyncio.Event()
-        self.away: set[int] = set()  # who answers no call
+        self.away: set[int] = set()  # members that are unreachable
         self.removed: list[int] = []
 
     def members(self) -> list[Member]:

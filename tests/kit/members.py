@@ -1,4 +1,4 @@
-"""Members of a simulated cluster that have a transport and a recording handler, nothing else."""
+"""Simulated members that have only a peer transport and a recording handler."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def heartbeat(from_id: int, to_id: int, commit: int, context: bytes = b"") -> Me
 
 
 class RecordingHandler:
-    """Keeps everything the transport tells, and serves calls with ``answer``."""
+    """A ``PeerHandler`` that records every event, and serves calls with a replaceable function."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
@@ -52,7 +52,7 @@ class RecordingHandler:
         self.messages.append(message)
 
     def on_input_drained(self) -> None:
-        """Nothing waits for it here."""
+        """Do nothing: this handler does not batch."""
 
     def on_call(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
         return self.answer(from_id, method, payload)
@@ -127,7 +127,7 @@ class SimMember:
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Return once ``condition`` holds, looking every (virtual) millisecond."""
+    """Wait until ``condition`` holds, polling every virtual millisecond."""
     async with asyncio.timeout(600):
         while not condition():
             await asyncio.sleep(1e-3)
@@ -135,7 +135,7 @@ async def until(condition: Callable[[], Any]) -> None:
 
 @asynccontextmanager
 async def running(*members: SimMember) -> Any:
-    """Run members' transports while the block lasts."""
+    """Run the members' transports for the duration of the block."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(member.transport.run()) for member in members]
         yield tasks

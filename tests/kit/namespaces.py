@@ -1,4 +1,4 @@
-"""Servers in a network of their own, where every port is free and nobody else can reach them."""
+"""Servers in a private network namespace, where every port is free and unreachable from outside."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ _SET_UP = 'ip link set lo up && {steps} exec "$@"'
 
 @cache
 def can_be_apart() -> bool:
-    """Tell whether this user may make networks."""
+    """Return whether this user may create network namespaces."""
     return run(apart(["true"])).returncode == 0
 
 
 def apart(
     command: Sequence[str], *, ipv6: bool = True, hosts: Path | None = None, name: str = "apart"
 ) -> list[str]:
-    """Return ``command`` as it runs in a network that has only its loopback interface.
+    """Wrap ``command`` so that it runs in a new network namespace with only a loopback interface.
 
-    Without ``ipv6`` it is off there; ``hosts`` takes the place of /etc/hosts, and ``name`` that of
-    the machine's name.
+    ``ipv6=False`` disables IPv6 there. ``hosts`` replaces /etc/hosts, and ``name`` is the host
+    name.
     """
     steps = f"hostname {name} && "
     if not ipv6:
@@ -37,6 +37,6 @@ def apart(
 
 
 def beside(pid: int, command: Sequence[str]) -> list[str]:
-    """Return ``command`` as it runs in the network of the process ``pid``."""
+    """Wrap ``command`` so that it runs in the network namespace of the process ``pid``."""
     entered = ["--user", "--preserve-credentials"] if _OWN_ROOT else []
     return ["nsenter", f"--target={pid}", *entered, "--net", *command]

@@ -1,9 +1,8 @@
 """A network on virtual time: ordered byte streams with latency, partitions, pauses and crashes.
 
-Like TCP, a stream loses and reorders nothing while it lives: bytes sent into a cut link wait and
-arrive after it heals, and a connection attempt into it hangs. Each direction of each connection
-draws its latencies from a generator of its own, named by the seed and both nodes, so that what
-one node does never changes another's luck.
+Like TCP, a live stream loses and reorders nothing: bytes sent into a cut link arrive after it
+heals, and a connection attempt over it hangs. Each direction of each connection has its own random
+generator, seeded with both node names, so one node's actions never change another's latencies.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ LinkLatency = Callable[[random.Random, str, str], float]
 
 
 def local_network(rng: random.Random, source: str, target: str) -> float:
-    """Latency in seconds of one write: a switched network with rare stalls."""
+    """Return the latency of one write in seconds, for a LAN with rare stalls."""
     return rng.uniform(50e-6, 300e-6) if rng.random() < 0.99 else rng.uniform(2e-3, 20e-3)
 
 
@@ -68,7 +67,7 @@ class SimNetwork:
         self._stir()
 
     def heal(self) -> None:
-        """Join everything again; what waited is delivered."""
+        """Remove all partitions, and deliver the bytes that were waiting."""
         self._cut.clear()
         self._stir()
 
@@ -81,7 +80,7 @@ class SimNetwork:
         self._stir()
 
     def crash(self, name: str) -> None:
-        """Forget a node's listeners and break its connections; the others see them end."""
+        """Remove a node's listeners and close its connections, which the other nodes notice."""
         for address in [at for at, (owner, _) in self.listeners.items() if owner == name]:
             del self.listeners[address]
         for stream in list(self._streams.values()):
@@ -98,7 +97,7 @@ class SimNetwork:
         """Return all ends of live connections, oldest first."""
         return list(self._streams.values())
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------------
     def passes(self, source: str, target: str) -> bool:
         return (source, target) not in self._cut and not {source, target} & self._paused
 
@@ -246,7 +245,7 @@ class SimStream:
         if self._ended:
             return
         if self._outgoing and self._rng.random() < 0.5:
-            # Closing gives no promise about bytes under way: the seed decides.
+            # Closing does not guarantee delivery of bytes in flight, so the seed decides.
             self._outgoing.clear()
             self._outgoing_bytes = 0
         self._queue(None)
@@ -256,13 +255,13 @@ class SimStream:
         return self.remote
 
     def hold(self) -> None:
-        """Keep what is under way from here until ``carry_on``."""
+        """Suspend the delivery of this end's outgoing bytes."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def carry_on(self) -> None:
-        """Deliver what is due and wait for the rest, unless the link is cut."""
+        """Deliver the bytes that are due and schedule the rest, unless the link is cut."""
         network = self._network
         if self._timer is not None:
             self._timer.cancel()

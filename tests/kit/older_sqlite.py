@@ -1,4 +1,4 @@
-"""The oldest SQLite that this product runs on, which writes some floats as other texts."""
+"""The oldest supported SQLite version, which formats some floats differently."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _folder() -> str:
 
 
 def require_older_sqlite() -> None:
-    """Skip the test, saying why, unless both versions can be had here."""
+    """Skip the test unless both SQLite versions are available."""
     if SQLITE_VERSION.startswith("3.50."):
         requires(unavailable("newer-sqlite", "install a current version of apsw"))
     _folder()

@@ -1,7 +1,7 @@
-"""A small shop on SQL, written as for sqlite3: the same code runs there and on a cluster.
+"""A small shop application written for sqlite3, which runs unchanged on a cluster.
 
-Each step has a reference that is written down with its effect. So when nobody can tell whether a
-step happened, the shop looks, as any careful program would.
+Each step stores a unique reference in the same transaction as its effect. When the outcome of a
+step is unknown, the shop looks the reference up, as any careful program would.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ STOCK = 20
 
 
 class Shop:
-    """One clerk with a connection. ``module`` has the exceptions of its driver."""
+    """The shop's logic on one connection. ``module`` is the driver, for its exception classes."""
 
     def __init__(self, connection: Any, module: Any) -> None:
         self.connection = connection
@@ -64,7 +64,7 @@ class Shop:
         self._again = tuple(getattr(module, name) for name in names if hasattr(module, name))
 
     def open(self) -> None:
-        """Make the tables and fill the shelves."""
+        """Create the tables and insert the products."""
         self.connection.execute("PRAGMA foreign_keys = ON")
         self.connection.executescript(SCHEMA)
         rows = [
@@ -76,7 +76,7 @@ class Shop:
         self.connection.commit()
 
     def do(self, reference: str, step: Callable[[Any, str], None]) -> bool:
-        """Do a step exactly once; return whether the shop's rules allowed it."""
+        """Run a step exactly once; return whether the shop's constraints allowed it."""
         for attempt in count():
             self.repeated += attempt > 0
             try:
@@ -103,7 +103,7 @@ class Shop:
         return found is not None
 
     def report(self) -> dict[str, Any]:
-        """Return everything that two shops with the same history have in common."""
+        """Return the results of queries that must be equal for two shops with the same history."""
         queries = {
             "best sellers": BEST_SELLERS,
             "shelves": "SELECT id, stock, facts ->> '$.colour' FROM product ORDER BY id",
@@ -121,7 +121,7 @@ class Shop:
 
 
 def some_step(random: Random) -> Callable[[Any, str], None]:
-    """Return what a customer or clerk wants next."""
+    """Return a random step: an order, a cancellation, a refill or a product update."""
     products = random.sample(range(1, PRODUCTS + 1), random.randint(1, 3))
     quantity, customer = random.randint(1, 4), f"customer {random.randrange(5)}"
     picture, colour = random.randbytes(random.randrange(1, 20_000)), random.choice(COLOURS)
@@ -149,6 +149,6 @@ def some_step(random: Random) -> Callable[[Any, str], None]:
 
 
 def run(shop: Shop, seed: int, steps: int) -> list[bool]:
-    """Run so many steps; the same seed wants the same. Return which were allowed."""
+    """Run ``steps`` steps, which the seed determines; return which of them were allowed."""
     random = Random(seed)
     return [shop.do(f"step {number}", some_step(random)) for number in range(steps)]

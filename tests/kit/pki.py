@@ -1,4 +1,4 @@
-"""Certificates for tests: an authority of one's own and what it signs."""
+"""A certificate authority for tests, and the certificates that it issues."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Pair:
     key: Path
 
     def copy_to(self, other: Pair) -> None:
-        """Renew: put this pair in the place of ``other``, the key first."""
+        """Simulate a renewal: overwrite ``other`` with this pair, the key first."""
         other.key.write_bytes(self.key.read_bytes())
         other.certificate.write_bytes(self.certificate.read_bytes())
 
@@ -43,7 +43,7 @@ def _san(host: str) -> x509.GeneralName:
 
 
 class Authority:
-    """A certificate authority whose files lie in ``folder``."""
+    """A certificate authority that writes its files to one directory."""
 
     def __init__(self, folder: Path, name: str = "ca") -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -89,9 +89,9 @@ class Authority:
         file: str = "",
         for_clients: bool = True,
     ) -> Pair:
-        """Sign a certificate for server and client use.
+        """Issue a certificate for server and client use.
 
-        It ends in ``days``, which may be negative, and began ``past_days`` ago.
+        It expires in ``days``, which may be negative, and became valid ``past_days`` ago.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         uses = [ExtendedKeyUsageOID.SERVER_AUTH]
@@ -112,9 +112,9 @@ class Authority:
     def revoke(
         self, *pairs: Pair, days: float = 10, encoding: Encoding = Encoding.PEM, file: str = ""
     ) -> Path:
-        """Write the list of revoked certificates; replaces the one before.
+        """Write a revocation list, replacing the previous one.
 
-        ``days`` until its next update may be negative: nobody has renewed it.
+        ``days`` until its next update may be negative, to simulate an outdated list.
         """
         now = datetime.now(UTC)
         next_update = now + timedelta(days=days)
@@ -138,7 +138,7 @@ class Authority:
         return path
 
     def delegate(self, name: str) -> Authority:
-        """Sign an authority below this one, whose files lie in a folder of its name."""
+        """Create an intermediate CA, with its files in a subdirectory called ``name``."""
         lower = Authority(self._folder / name, name)
         uses = x509.KeyUsage(True, False, False, False, False, True, True, False, False)
         lower._certificate = (

@@ -15,15 +15,15 @@ from collections.abc import Iterator
 LOWEST_PORT = 20_000
 HIGHEST_PORT = 32_000
 LATELY: deque[int] = deque(maxlen=1000)
-"""Ports given to servers of this process, which may not have started yet."""
+"""Ports recently given to this process's servers, which may not be listening yet."""
 
 
 def free_ports(lowest: int = LOWEST_PORT, highest: int = HIGHEST_PORT) -> Iterator[int]:
-    """Yield distinct ports of 127.0.0.1 on which nothing listened a moment ago.
+    """Yield distinct ports of 127.0.0.1 that were free a moment ago.
 
-    Those who take ports at the same time and may stop listening for a while need ranges apart.
+    Concurrent users whose servers may stop listening for a while need separate ranges.
     """
-    # Tests run side by side, and a server that is not there yet has no port that others could see.
+    # Each xdist worker gets its own range, because a port looks free until its server has started.
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     share = (highest - lowest) // workers

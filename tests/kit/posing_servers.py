@@ -1,4 +1,4 @@
-"""Servers that say of themselves what a test wants, for what a cluster can not be brought to."""
+"""Fake servers that report a scripted status, for states that a real cluster cannot be put in."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ CLUSTER_ID = 0xC1
 
 @dataclass
 class Pose:
-    """What one server says. Clusters of several name each other by ``members``."""
+    """The scripted responses of one fake server. ``members`` is its member list."""
 
     member_id: int
     name: str = ""
     leader_id: int = 1
     term: int = 2
     committed: int = 100
-    applied: Sequence[int] = (100,)  # one after the other; the last stays
+    applied: Sequence[int] = (100,)  # one per call; the last one repeats
     cluster_id: int = CLUSTER_ID
     errors: Sequence[str] = ()
     is_learner: bool = False
@@ -109,9 +109,9 @@ def member(
 
 @contextmanager
 def posing(*poses: Pose) -> Iterator[str]:
-    """Serve each pose on a port of loopback; give the endpoints.
+    """Run each fake server on a loopback port, and yield their endpoints.
 
-    Poses without members of their own get a list of all poses that have a name.
+    A server without its own ``members`` lists all servers that have a name.
     """
     with ExitStack() as stack:
         for pose in poses:

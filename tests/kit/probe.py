@@ -1,4 +1,4 @@
-"""What tests see of a replica from inside: the one place that knows where it lies."""
+"""Test access to a replica's internals. Only this module knows where they are."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dqlite_py.replica.write.pipeline import WritePipeline
 
 
 class Probe:
-    """A replica whose parts can be looked at, and some of them replaced, while it runs."""
+    """Exposes the components of a running replica, so that tests can inspect or replace them."""
 
     parts: ReplicaComponents
 
@@ -29,7 +29,7 @@ class Probe:
 
     @property
     def driver(self) -> RaftDriver:
-        """What drives the core."""
+        """The driver of the Raft core."""
         return self.parts.driver
 
     @property
@@ -39,22 +39,22 @@ class Probe:
 
     @property
     def last_index(self) -> int:
-        """The last entry that the core knows."""
+        """The index of the last entry in the Raft core."""
         return self.parts.raft.last_index
 
     @property
     def commit_index(self) -> int:
-        """The last entry that the core knows to be committed."""
+        """The commit index of the Raft core."""
         return self.parts.raft.commit
 
     @property
     def first_index(self) -> int:
-        """Where the log begins on disk."""
+        """The index of the first entry on disk."""
         return self.parts.storage.first_index()
 
     @property
     def trims(self) -> int:
-        """How often the log's beginning was dropped."""
+        """How often the log has been trimmed."""
         return self.parts.state_changes.trim_count
 
     def match_of(self, number: int) -> int:
@@ -83,7 +83,7 @@ class Probe:
 
     @property
     def has_replayed(self) -> bool:
-        """Whether all that was committed at its start is in place, so that SQL may run."""
+        """Whether the log has been replayed after the start, so that SQL may run."""
         return self.parts.state_changes.has_replayed
 
     @property
@@ -93,7 +93,7 @@ class Probe:
 
     @property
     def checkpoints(self) -> int:
-        """How many checkpoints were completed."""
+        """The number of completed checkpoints."""
         return self.parts.checkpointer.completed_count
 
     @property
@@ -103,17 +103,17 @@ class Probe:
 
     @property
     def generation(self) -> int:
-        """Which generation of database files is in force."""
+        """The current generation of the database files."""
         return self.parts.databases.generation
 
     @property
     def leadership(self) -> Leadership:
-        """When this member executes."""
+        """The component that starts and stops the write pipelines as leadership changes."""
         return self.parts.leadership
 
     @property
     def pipeline(self) -> WritePipeline:
-        """What writes to the primary database on a leader."""
+        """The write pipeline of the primary database on a leader."""
         pipeline = self.parts.leadership.primary_pipeline
         assert pipeline is not None
         return pipeline
@@ -121,27 +121,27 @@ class Probe:
     # --- snapshots --------------------------------------------------------------------------
     @property
     def snapshots(self) -> SnapshotSender:
-        """Makes and sends snapshots."""
+        """The component that creates and sends snapshots."""
         return self.parts.snapshot_sender
 
     @property
     def sink(self) -> SnapshotReceiver:
-        """Receives snapshots."""
+        """The component that receives snapshots."""
         return self.parts.snapshot_receiver
 
     @property
     def snapshots_received(self) -> int:
-        """How many have come here and were whole."""
+        """The number of snapshots received completely."""
         return self.parts.snapshot_receiver.received_count
 
     def want_snapshot(self) -> None:
-        """Have one staged, as a core does for a member that is too far behind."""
+        """Request a snapshot, as the Raft core does for a member that is too far behind."""
         self.parts.checkpointer.snapshot_wanted.set()
 
     # --- members ----------------------------------------------------------------------------
     @property
     def is_removed(self) -> bool:
-        """Whether it knows that it was removed from the cluster."""
+        """Whether this member knows that it was removed from the cluster."""
         return self.parts.state_changes.self_removed.is_set()
 
     @property
@@ -151,10 +151,10 @@ class Probe:
 
     @property
     def peers(self) -> PeerEventHandler:
-        """Takes what other members send."""
+        """The handler of messages and calls from other members."""
         return self.parts.peer_events
 
     @property
     def transport(self) -> PeerTransport:
-        """Connects to the other members."""
+        """The transport to the other members."""
         return self.parts.transport

@@ -1,7 +1,7 @@
-"""Clusters of real server processes on loopback, with the faults that can be done to them.
+"""Clusters of real server processes on loopback, with fault injection.
 
-Waiting is done here, with a deadline, so that tests name what they wait for and never sleep. Only
-processes started here are signalled, each by its own id.
+All waiting is done here, with deadlines, so that tests name what they wait for and never sleep.
+Only processes started here are signalled, each by its pid.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from tests.kit.products import READY_TEXT, TOKEN, Address, Dqlite, Options, Prod
 T = TypeVar("T")
 
 POLL_S = 0.02
-START_TIMEOUT_S = 120.0  # a start takes a second, on a machine with much other work a minute
+START_TIMEOUT_S = 120.0  # a start takes a second, or a minute on a loaded machine
 STOP_TIMEOUT_S = 10.0
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 
 class NeverHappened(AssertionError):
-    """What a test waited for did not happen before its deadline."""
+    """The condition that a test waited for did not become true before its deadline."""
 
 
 def eventually(
     condition: Callable[[], T], what: str, timeout_s: float = 20.0, poll_s: float = POLL_S
 ) -> T:
-    """Return the first true value of ``condition``; a ``Refused`` or timeout counts as false."""
+    """Poll ``condition`` and return its first true value. A failed etcd call counts as false."""
     deadline = time.monotonic() + timeout_s
     last: object = None
     while time.monotonic() < deadline:
@@ -57,7 +57,7 @@ def eventually(
 
 
 class ServerProcess:
-    """One member: its command line, its process while it runs, its logs of every start."""
+    """One member's process: its command line, the running process, and the log of each start."""
 
     def __init__(self, address: Address, command: list[str]) -> None:
         self.address = address
@@ -67,7 +67,7 @@ class ServerProcess:
         self.started_s = 0.0
         self._starts = 0
         self._client: EtcdClient | None = None
-        self.credentials: grpc.ChannelCredentials | None = None  # None: in the clear
+        self.credentials: grpc.ChannelCredentials | None = None  # None without TLS
 
     @property
     def pid(self) -> int:
@@ -94,7 +94,7 @@ class ServerProcess:
         return self._client
 
     def start(self, *, wait: bool = True, command: list[str] | None = None) -> None:
-        """Start the process; with ``wait`` return only when it has said that it is ready."""
+        """Start the process. With ``wait``, return only after it has logged that it is ready."""
         assert not self.running, f"{self.name} runs already"
         self.address.directory.mkdir(parents=True, exist_ok=True)
         self._starts += 1
@@ -131,37 +131,37 @@ class ServerProcess:
         return self.process.wait(timeout_s)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until the process is gone."""
+        """Send SIGKILL, and wait until the process has exited."""
         assert self.process is not None
         self.process.kill()
         self.process.wait(STOP_TIMEOUT_S)
 
     def kill_after(self, seconds: float) -> None:
-        """SIGKILL ``seconds`` from now, wherever the process stands then; it may have ended."""
+        """Send SIGKILL after ``seconds``, whatever the process is doing, unless it has exited."""
         assert self.process is not None
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(seconds)
         self.kill()
 
     def terminate(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
-        """SIGTERM; return the exit code."""
+        """Send SIGTERM, and return the exit code."""
         assert self.process is not None
         self.process.terminate()
         return self.process.wait(timeout_s)
 
     def pause(self) -> None:
-        """SIGSTOP; return when every thread has stopped."""
+        """Send SIGSTOP, and wait until the process has stopped."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
         eventually(lambda: _state(self.pid) == "T", f"{self.name} paused", 5.0)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         assert self.process is not None
         self.process.send_signal(signal.SIGCONT)
 
     def stand_still(self, seconds: float) -> None:
-        """Pause for so long."""
+        """Suspend the process for ``seconds``."""
         assert self.process is not None
         self.pause()
         with suppress(subprocess.TimeoutExpired):
@@ -175,7 +175,7 @@ class ServerProcess:
         self.start(wait=wait)
 
     def hang_up(self) -> None:
-        """Close the client connection; the next use makes another."""
+        """Close the client connection. The next use opens a new one."""
         if self._client is not None:
             self._client.close()
             self._client = None
@@ -192,7 +192,7 @@ def _state(pid: int) -> str:
 
 
 def addresses(count: int, directory: Path, *, proxied: bool) -> list[Address]:
-    """Return where ``count`` new members shall live, on free ports."""
+    """Return the names, directories and free ports for ``count`` new members."""
     ports = free_ports()
     result = []
     for number in range(1, count + 1):
@@ -211,7 +211,7 @@ def addresses(count: int, directory: Path, *, proxied: bool) -> list[Address]:
 
 
 class Cluster:
-    """Members of one product; a context manager that always ends what it started."""
+    """A cluster of server processes of one product. As a context manager, it always kills them."""
 
     def __init__(
         self,
@@ -260,9 +260,9 @@ class Cluster:
         return {member.name: member.pid for member in self.members if member.running}
 
     def start(self) -> Cluster:
-        """Start every member and return when all are voters, serve, and agree on a leader.
+        """Start every member, and wait until all are voters, serve requests and agree on a leader.
 
-        All start at once: who joins waits for the first, and is half started by then.
+        All start together, so that a joining member is mostly initialized when the first is ready.
         """
         for member in self.members:
             member.start(wait=False)
@@ -273,7 +273,7 @@ class Cluster:
         return self
 
     def wait_voters(self, timeout_s: float = 30.0) -> None:
-        """Return when every running member answers linearizable reads: learners refuse them."""
+        """Wait until every running member serves linearizable reads, which learners reject."""
         for member in self.running():
             eventually(
                 lambda member=member: member.client.revision(), f"{member.name} votes", timeout_s
@@ -305,7 +305,7 @@ class Cluster:
         return leader
 
     def let_lead(self, member: ServerProcess) -> None:
-        """Move the leadership to ``member``."""
+        """Transfer the leadership to ``member``."""
         leader = self.wait_leader()
         if leader is not member:
             target_id = member.client.status().header.member_id
@@ -313,7 +313,7 @@ class Cluster:
         eventually(lambda: self.leader() is member, f"{member.name} leads")
 
     def wait_level(self, timeout_s: float = 30.0) -> int:
-        """Return the revision once a linearizable read's revision is applied on all running."""
+        """Wait until all running members have applied the latest revision, and return it."""
 
         def level() -> int:
             members = self.running()

@@ -1,4 +1,4 @@
-"""Members on loopback whose certificates are made as `install.sh` makes them."""
+"""Members on loopback whose certificates are created the way `install.sh` creates them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def dqlite_py(*words: str) -> Result:
 
 
 class Machine:
-    """A certificate directory and a server or witness."""
+    """A server or witness, with its own certificate directory."""
 
     def __init__(self, address: Address, everyone: Sequence[Address], *, witness: bool) -> None:
         self.address = address
@@ -129,7 +129,7 @@ class Machine:
 
 @contextmanager
 def machines(folder: Path, servers: int, *, witness: bool = False) -> Iterator[list[Machine]]:
-    """Give machines without certificates; the witness is the last one."""
+    """Yield machines that have no certificates yet. The witness, if any, is the last one."""
     everyone = addresses(servers + witness, folder, proxied=False)
     with ExitStack() as stack:
         found = [
@@ -142,7 +142,7 @@ def machines(folder: Path, servers: int, *, witness: bool = False) -> Iterator[l
 
 
 def install(cluster: Sequence[Machine], *, derived: bool = False) -> None:
-    """Found a cluster on the first machine and let the others join."""
+    """Bootstrap a cluster on the first machine, and join the others to it."""
     for machine in cluster:
         if derived:
             machine.derive()
@@ -159,7 +159,7 @@ def rotate(cluster: Sequence[Machine]) -> None:
 
 
 def client(machine: Machine, folder: Path) -> EtcdClient:
-    """Return a client that has read the files in ``folder`` once."""
+    """Return a client that uses the TLS files currently in a directory, without reloading them."""
     files = [(folder / name).read_bytes() for name in ("ca.crt", "client.key", "client.crt")]
     return EtcdClient(machine.address.client, grpc.ssl_channel_credentials(*files))
 
@@ -173,7 +173,7 @@ def connect(port: int, pair: Path) -> ssl.SSLSocket:
 
 
 def is_served(machine: Machine, pair: Path) -> bool:
-    """Tell whether the client port serves the holder of a certificate."""
+    """Return whether the client port serves a client that presents this certificate."""
     try:
         with connect(machine.address.client_port, pair) as connection:
             connection.sendall(b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n")

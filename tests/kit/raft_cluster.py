@@ -1,6 +1,6 @@
-"""A few Raft members with a network that tests hold in their hands.
+"""A few Raft cores on a network whose message delivery the test controls.
 
-Members use asynchronous storage. By default writes and applications finish at once; a member in
+Members use asynchronous storage. By default, writes and applies finish immediately; a member in
 ``slow_disks`` finishes them only when ``finish_writes`` is called.
 """
 
@@ -83,7 +83,7 @@ class Cluster:
             self.start(member, storage)
 
     def start(self, member: int, storage: MemoryStorage) -> RawNode:
-        """Start, or after a crash restart, a member from what its storage holds."""
+        """Start a member from its storage, or restart it after a crash."""
         config = RawNodeConfig(
             id=member,
             storage=storage,
@@ -102,7 +102,7 @@ class Cluster:
         return self.nodes[member]
 
     def restart(self, member: int) -> RawNode:
-        """Crash and restart: what was not written is lost."""
+        """Crash and restart a member, which loses its unfinished writes."""
         return self.start(member, self.storages[member])
 
     def __getitem__(self, member: int) -> RawNode:
@@ -124,7 +124,7 @@ class Cluster:
         return taken
 
     def deliver(self, message: Message) -> None:
-        """Deliver one message and do the work that follows, leaving answers in the network."""
+        """Deliver one message and do the resulting work, leaving the responses in the network."""
         try:
             self.nodes[message.to].step(message)
         except (PeerNotFound, ProposalDropped):
@@ -160,7 +160,7 @@ class Cluster:
                 self.finish_writes(member)
 
     def finish_writes(self, member: int, count: int = 1 << 30) -> None:
-        """Finish a member's oldest ``count`` writes and applications."""
+        """Finish a member's oldest ``count`` writes and applies."""
         while self.unfinished[member] and count:
             count -= 1
             message = self.unfinished[member].pop(0)
@@ -188,7 +188,7 @@ class Cluster:
             if entry.kind != EntryKind.NORMAL:
                 self.nodes[member].apply_conf_change(decode_conf_change(entry))
 
-    # Situations
+    # Scenarios
 
     def elect(self, member: int) -> RawNode:
         """Make ``member`` leader and let everything settle."""

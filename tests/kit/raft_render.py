@@ -240,7 +240,7 @@ _LINES = {
         "INFO entry at (index,term)=({index},{stable_term}) mismatched with entry at "
         "({index},{held_term}) in unstable log; ignoring"
     ),
-    # handing over
+    # leadership transfer
     "starts to transfer leadership": (
         "INFO ~ [term {term}] starts to transfer leadership to {to:x}"
     ),
@@ -288,7 +288,7 @@ _LINES = {
         f"len(unstable.Entries)={{unstable}}] starts to restore snapshot {_SNAPSHOT}"
     ),
 }
-"""What etcd-io/raft logs of each event; ``~`` stands for the member."""
+"""The line that etcd-io/raft logs for each event; ``~`` stands for the member id."""
 
 
 def event(e: TraceEvent) -> tuple[str, str]:

@@ -15,12 +15,12 @@ from tests.kit.raft_storage import MemoryStorage
 
 
 class SimulatedStorage(MemoryStorage):
-    """Sends the state as it is now, but restarts from the snapshot made at the last compaction."""
+    """Storage that snapshots the current state, but restarts from the last compaction."""
 
     def __init__(self) -> None:
         super().__init__()
         self.fresh: Snapshot | None = None
-        self.has_state = True  # that it could send
+        self.has_state = True  # False for a witness, which has none to send
 
     def snapshot(self, to: int = 0) -> Snapshot:
         if not self.has_state:
@@ -33,7 +33,7 @@ class SimulatedStorage(MemoryStorage):
 
 @dataclass
 class SimulatedMember:
-    """A node, its disk, and what it has begun but not finished."""
+    """A Raft node with its storage and its unfinished writes and applies."""
 
     id: int
     node: RawNode

@@ -70,7 +70,7 @@ class MemoryStorage:
         self._hard_state = hard_state
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Write entries, replacing what stood at and after the first one's index.
+        """Write entries, replacing those at and after the first one's index.
 
         Entries at or before the compacted position are skipped. Raises InvariantBroken on a gap.
         """

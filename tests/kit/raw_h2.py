@@ -1,6 +1,6 @@
-"""Frames of HTTP/2 written and read by hand, as the peer of a server: rules obeyed or broken.
+"""An independent encoder and parser of HTTP/2 frames, for valid and invalid test input.
 
-It knows nothing of the server's code, so that a mistake there is not made here as well.
+It shares no code with the server, so that a bug there is not repeated here.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Fields = Iterable[tuple[bytes, bytes]]
 
 @dataclass(frozen=True)
 class Frame:
-    """A frame that came."""
+    """A received HTTP/2 frame."""
 
     kind: int
     flags: int
@@ -54,7 +54,7 @@ class Frame:
 
     @property
     def last_stream_id(self) -> int:
-        """The last stream that a GOAWAY says was looked at."""
+        """The last stream id of a GOAWAY frame."""
         return number(self.payload[:4]) & LARGEST_WINDOW
 
     @property
@@ -77,13 +77,13 @@ def u32(value: int) -> bytes:
 def frame(
     kind: int, flags: int = 0, stream_id: int = 0, payload: bytes = b"", length: int | None = None
 ) -> bytes:
-    """Return a frame; ``length`` says another length than the payload's."""
+    """Return an encoded frame. ``length`` overrides the length in its header."""
     size = len(payload) if length is None else length
     return u32(size)[1:] + struct.pack(">BBL", kind, flags, stream_id) + payload
 
 
 def parse(data: bytes) -> tuple[list[Frame], bytes]:
-    """Return the whole frames at the beginning of ``data``, and the rest."""
+    """Return the complete frames at the start of ``data``, and the remaining bytes."""
     found = []
     while len(data) >= 9:
         size = number(data[:3])
@@ -140,7 +140,7 @@ def headers(
     end_headers: bool = True,
     flags: int = 0,
 ) -> bytes:
-    """Return a HEADERS frame of fields or of a ready block."""
+    """Return a HEADERS frame for a list of fields or an encoded block."""
     flags |= (END_STREAM if end_stream else 0) | (END_HEADERS if end_headers else 0)
     payload = fields if isinstance(fields, bytes) else block(fields)
     return frame(HEADERS, flags, stream_id, payload)
@@ -185,12 +185,12 @@ def window_update(stream_id: int, increment: int) -> bytes:
 
 
 def message(payload: bytes, *, declared: int | None = None) -> bytes:
-    """Return a gRPC message in its envelope; ``declared`` says another length."""
+    """Return a gRPC message with its prefix. ``declared`` overrides the length in the prefix."""
     return b"\0" + u32(len(payload) if declared is None else declared) + payload
 
 
 def odd_ids(start: int = 1) -> Iterator[int]:
-    """Yield the numbers of a client's streams."""
+    """Yield a client's stream ids."""
     while True:
         yield start
         start += 2

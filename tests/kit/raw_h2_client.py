@@ -1,4 +1,4 @@
-"""A raw peer of HTTP/2 on a socket, which sends what it likes and notes how the server ends it."""
+"""A raw HTTP/2 client on a socket, which sends any frames and records the reaction."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def code_name(code: int) -> str:
 
 
 class RawConnection:
-    """One connection. ``kept`` are the latest frames; ``ended`` says how it ended, if it did."""
+    """A raw connection to a test server. It records the latest frames and how it was closed."""
 
     def __init__(
         self, port: int, *settings: tuple[int, int], preface: bool = True, source: str = "127.0.0.1"
@@ -50,7 +50,7 @@ class RawConnection:
 
     @property
     def outcome(self) -> str:
-        """What the server has done to this connection so far."""
+        """A description of the server's reaction to this connection so far."""
         if self.goaway is not None:
             return f"GOAWAY {self.goaway}"
         if self.ended is not None:
@@ -61,7 +61,7 @@ class RawConnection:
         return "served on"
 
     def send(self, data: bytes, timeout_s: float = 5.0, *, read: bool = True) -> bool:
-        """Send all of it, reading meanwhile; return False if that ended or took too long."""
+        """Send all of ``data``, reading meanwhile; return False on a disconnect or timeout."""
         deadline = time.monotonic() + timeout_s
         left = memoryview(data)
         while left and self.ended is None:
@@ -78,14 +78,14 @@ class RawConnection:
         return not left and self.ended is None
 
     def listen(self, seconds: float) -> None:
-        """Read until that time has passed or the connection has ended."""
+        """Read for ``seconds``, or until the connection ends."""
         deadline = time.monotonic() + seconds
         while self.ended is None and (left := deadline - time.monotonic()) > 0:
             select.select([self.socket], [], [], min(left, 0.2))
             self._read()
 
     def until(self, *kinds: int, timeout_s: float = 5.0) -> Frame | None:
-        """Read until a frame of one of these kinds has come; None if there is none."""
+        """Read until a frame of one of these kinds arrives and return it; None if none does."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             for frame in self.kept:

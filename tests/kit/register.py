@@ -1,7 +1,7 @@
-"""One register written and read all the time: no read may return what was older when it began.
+"""A register that is written and read continuously, to detect stale linearizable reads.
 
-The judge is the modification revision, which only grows: a put whose outcome stayed unknown may
-take effect late and bring back an older value, but never an older revision.
+The check uses the mod revision, which only grows: a put with an unknown outcome may take effect
+late and restore an older value, but never an older revision.
 """
 
 from __future__ import annotations
@@ -17,10 +17,9 @@ CALL_TIMEOUT_S = 2.0
 
 
 class Readers:
-    """Threads that read the register linearizably through each member, and judge each answer.
+    """Threads that read the register linearizably through each member, and check each result.
 
-    ``acknowledged`` is raised by whoever writes, after the write was answered. A context manager:
-    leaving it stops the threads and raises the first stale read.
+    Use it as a context manager. Leaving it stops the threads, and fails if any read was stale.
     """
 
     def __init__(self, members: Sequence[ServerProcess], per_member: int = 2) -> None:
@@ -46,7 +45,7 @@ class Readers:
         assert not self._stale, self._stale
 
     def put(self, client: EtcdClient) -> None:
-        """Write the register and note the revision once it is acknowledged."""
+        """Write the register, and record the revision once the write is acknowledged."""
         revision = client.put(KEY, b"", timeout_s=CALL_TIMEOUT_S).header.revision
         self._acknowledged = max(self._acknowledged, revision)
 
@@ -64,7 +63,7 @@ class Readers:
             self.answered[name] += 1
 
     def wait_answers(self, member: ServerProcess, more: int = 20, timeout_s: float = 20.0) -> None:
-        """Return when ``member`` has answered ``more`` further reads."""
+        """Wait until ``member`` has served ``more`` further reads."""
         target = self.answered[member.name] + more
         eventually(
             lambda: self.answered[member.name] >= target,

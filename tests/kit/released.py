@@ -1,6 +1,6 @@
-"""Clusters in which members of the released version and of this checkout take turns.
+"""Mixed-version clusters, whose members switch between a release and this checkout.
 
-The released server's source comes from its commit, see ``jepsen.nodes.released``.
+The released server's source comes from its commit; see ``jepsen.nodes.released``.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ def released_server(commit: str = released.FIRST) -> Product:
 
 
 def runs_as(cluster: Cluster, member: ServerProcess, product: Product) -> None:
-    """Let a member be of ``product`` from its next start on."""
+    """Make a member run ``product`` from its next start on."""
     everyone = [one.address for one in cluster.members]
     member.command = product.command(member.address, everyone, cluster.options, TOKEN)
 
 
 def exchange(cluster: Cluster, member: ServerProcess, product: Product) -> None:
-    """Stop a member in good order and start ``product`` on its data; return when it is ready."""
+    """Stop a member cleanly, start ``product`` on its data, and wait until it is ready."""
     assert member.terminate() == 0
     runs_as(cluster, member, product)
     member.start()

@@ -1,4 +1,4 @@
-"""Databases that follow one another by frames alone, without Raft; and a random workload."""
+"""Databases replicated directly by WAL frames, without Raft, and a random workload for them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Job = Callable[[apsw.Connection], Any]
 
 
 class HandClock:
-    """A clock that moves when told."""
+    """A clock that only the test advances."""
 
     def __init__(self) -> None:
         self.time_s = 0.0
@@ -65,12 +65,12 @@ def image(database: Database) -> bytes:
 
 
 def travelled(batch: FrameBatch) -> FrameBatch:
-    """Return the batch as it arrives after a journey as bytes."""
+    """Return the batch after a round trip through its encoding."""
     return decode(encode(batch))
 
 
 def replicate(leader: Database, followers: Sequence[Database], *jobs: Job) -> BatchOutcome:
-    """Execute a batch, call it committed and inject it everywhere, as deltas if it can be."""
+    """Execute a batch, mark it committed and apply it to the followers, as deltas if possible."""
     outcome = execute(leader, *jobs)
     if outcome.batch is not None:
         assert isinstance(outcome.batch, FrameBatch)
@@ -82,7 +82,7 @@ def replicate(leader: Database, followers: Sequence[Database], *jobs: Job) -> Ba
 
 
 def assert_equal(*databases: Database) -> None:
-    """Compare whole images, let SQLite check each, and see that no index was ever recovered."""
+    """Assert that the databases are identical and intact, and that no WAL index was recovered."""
     first = image(databases[0])
     for database in databases:
         assert image(database) == first
@@ -91,9 +91,9 @@ def assert_equal(*databases: Database) -> None:
 
 
 class Workload:
-    """Random jobs: schema changes, rows small and large, savepoints, refusals.
+    """Generates random jobs: schema changes, small and large rows, savepoints and failures.
 
-    Each job looks at the schema it finds, so it fits whatever state speculation and rollback left.
+    Each job inspects the current schema, so it fits whatever state speculation and rollback left.
     """
 
     def __init__(self, random: Random, largest_bytes: int = 20_000) -> None:

@@ -1,7 +1,7 @@
-"""Seeded random etcd requests, valid and invalid, and the rules for comparing two answers.
+"""Seeded random etcd requests, valid and invalid, and the rules for comparing two responses.
 
-The generator follows the store only through what answers told it (revision, compact revision), so
-the same seed gives the same requests against any server that answers alike.
+The generator learns about the store only from responses (revision and compact revision), so a seed
+produces the same requests for any server that responds alike.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Request:
 
 
 class RequestSource:
-    """Draws requests; ``learn`` feeds back the revision of the last answer."""
+    """Generates random requests. ``learn`` feeds back the revision of the last response."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
@@ -63,7 +63,7 @@ class RequestSource:
         return self._random.choices([make for _, make in self._kinds], weights)[0]()
 
     def learn(self, request: Request, answer: Any) -> None:
-        """Note what a successful answer says about the store."""
+        """Record the revisions that a successful response reveals."""
         self._revision = max(self._revision, answer.header.revision)
         if request.method == "Compact":
             self._compacted = request.message.revision
@@ -221,7 +221,7 @@ class RequestSource:
 
 
 def is_local(request: Request) -> bool:
-    """Tell whether a member may answer from its own state, however old."""
+    """Return whether a member may serve the request from its local, possibly stale state."""
     message = request.message
     if request.method == "Range":
         return bool(message.serializable)
@@ -235,7 +235,7 @@ def is_local(request: Request) -> bool:
 
 
 def ask(client: EtcdClient, request: Request) -> Any:
-    """Send a request; return the answer or the ``Refused``."""
+    """Send a request, and return its response or the error with which it failed."""
     try:
         if request.method == "KeepAlive":
             return client.keep_alive(request.message.ID)
@@ -245,14 +245,14 @@ def ask(client: EtcdClient, request: Request) -> Any:
 
 
 def comparable(request: Request, answer: Any) -> Any:
-    """Return an answer without ids and terms, and with free orders made canonical."""
+    """Normalize a response for comparison: remove ids and terms, and fix unspecified orders."""
     if isinstance(answer, Refused):
         return (answer.code, answer.text)
     copy = type(answer)()
     copy.CopyFrom(answer)
     copy.header.cluster_id = copy.header.member_id = copy.header.raft_term = 0
     if request.method == "LeaseTimeToLive":
-        copy.TTL = min(copy.TTL, 1)  # the clock runs: only "there" and "not there" compare
+        copy.TTL = min(copy.TTL, 1)  # time passes, so only compare whether the lease exists
         copy.keys[:] = sorted(copy.keys)
     elif request.method == "LeaseLeases":
         ids = sorted(lease.ID for lease in copy.leases)
@@ -286,10 +286,10 @@ SORT_FIELD: dict[int, Callable[[kv_pb2.KeyValue], Any]] = {
 
 
 def _settled(request: rpc.RangeRequest, answer: rpc.RangeResponse) -> list[Any]:
-    """Make the order of equal elements canonical in place; return the sequence sorted by.
+    """Order ties canonically, in place, and return the values of the sort field.
 
-    etcd sorts with an unstable sort, so elements equal in the sort field come in any order, and a
-    limit may cut any of them off: those of the last value are only counted then.
+    etcd's sort is unstable, so ties come in any order, and a limit may cut any of them off. In that
+    case the elements with the last value are only counted.
     """
     field = SORT_FIELD.get(request.sort_target)
     if field is None or not answer.kvs:

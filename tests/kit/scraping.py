@@ -1,4 +1,4 @@
-"""What a member tells Prometheus."""
+"""Scraping and parsing of a member's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ class Scrape:
 
 
 def read(exposition: str) -> Scrape:
-    """Return what a text says, by the names that it says it by.
+    """Parse metrics in the text exposition format, keeping the names as they are written.
 
-    Python's parser ends the name of every counter with _total.
+    The Prometheus parser would otherwise append _total to the name of every counter.
     """
     samples: dict[tuple[str, Labels], float] = {}
     types = {}
@@ -60,7 +60,7 @@ def read(exposition: str) -> Scrape:
 
 
 def page(member: ServerProcess, path: str, timeout_s: float = 10.0) -> tuple[int, str]:
-    """Return status and body of a page on the port for metrics."""
+    """Return the status and body of a page on the metrics port."""
     url = f"http://127.0.0.1:{member.address.metrics_port}{path}"
     try:
         with urllib.request.urlopen(url, timeout=timeout_s) as answer:
@@ -71,7 +71,7 @@ def page(member: ServerProcess, path: str, timeout_s: float = 10.0) -> tuple[int
 
 
 def scrape(member: ServerProcess) -> Scrape:
-    """Return what the member tells now."""
+    """Return the member's current metrics."""
     status, body = page(member, "/metrics")
     assert status == 200, body
     return read(body)
@@ -79,7 +79,7 @@ def scrape(member: ServerProcess) -> Scrape:
 
 @dataclass
 class Moves:
-    """Sees series move, and remembers which did."""
+    """Waits for metrics to change, and records the names of those that it has checked."""
 
     names: set[str] = field(default_factory=set)
 
@@ -104,6 +104,6 @@ class Moves:
         return last
 
     def is_shown(self, now: Scrape, name: str, value: float = 1, **labels: str) -> None:
-        """Expect a value that nothing moves."""
+        """Assert the value of a constant metric, and record it as checked."""
         assert now.of(name, **labels) == value, name
         self.names.add(name)

@@ -1,4 +1,4 @@
-"""Simulated clusters whose members run the server's whole table of routes, with its gate."""
+"""Simulated clusters whose members run the server's complete route table, with its gate."""
 
 from __future__ import annotations
 
@@ -42,9 +42,7 @@ class ServedReplica(SimReplica):
             jwt_keys=None, renewal=SimpleNamespace(expiry_monitor=SimpleNamespace(validities=tuple))
         )
         membership: Any = SimpleNamespace(token=cluster_token(), origin=None, tls=without_tls)
-        del self.parts.router._handlers[
-            range_pins.PIN_PEER_CALL
-        ]  # ``ServerServices`` registers it again
+        del self.parts.router._handlers[range_pins.PIN_PEER_CALL]  # registered again below
         services = ServerServices(
             config, membership, self.replica, self.machine, self.parts.seams, self.cluster.limits
         )
@@ -81,7 +79,7 @@ class ServedReplica(SimReplica):
 
 
 class ServedCluster(SimCluster):
-    """A cluster of such members."""
+    """A simulated cluster whose members run all services."""
 
     def make_member(self, number: int) -> ServedReplica:
         return ServedReplica(self, number)

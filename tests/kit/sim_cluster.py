@@ -1,6 +1,6 @@
-"""Whole replicas of one cluster in one process, on virtual time, network and disk, from one seed.
+"""A cluster of complete replicas in one process, on virtual time, network and disk, from one seed.
 
-The code that runs is the server's own: core, storage, databases with real SQLite, key-value store.
+The code that runs is the server's own: the Raft core, storage, real SQLite and the key-value store.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ SMALL_STORAGE = LogStorageLimits(
 
 
 class SimReplica(Probe):
-    """One member; it may crash and start again on the same disk."""
+    """One simulated member, which may crash and restart on the same disk."""
 
     def __init__(self, cluster: SimCluster, number: int) -> None:
         self.cluster = cluster
@@ -78,7 +78,7 @@ class SimReplica(Probe):
         self._tasks: list[asyncio.Task[Any]] = []
 
     def prepare(self, members: tuple[Member, ...]) -> None:
-        """Make this disk that of a founding member."""
+        """Initialize the disk as that of a founding member."""
         datadir = DataDir.open(self.disk, self.path)
         catalog = Catalog(cluster_id=CLUSTER_ID, members=members)
         conf_state = ConfState(voters=tuple(m.id for m in members))
@@ -90,7 +90,7 @@ class SimReplica(Probe):
         datadir.close()
 
     async def start(self) -> None:
-        """Come up on what the disk holds; raises what ``assemble`` raises."""
+        """Start the replica from its disk. Errors of its assembly propagate."""
         self.lives += 1
         life = f"{self.cluster.seed}/{self.name}/{self.lives}"
         scratch = self.cluster.folder / f"{self.name}-{self.lives}"
@@ -118,11 +118,11 @@ class SimReplica(Probe):
         self.up = True
 
     def clock(self, loop: asyncio.AbstractEventLoop) -> SimClock:
-        """Return this life's clock."""
+        """Return the clock for this start of the member."""
         return SimClock(loop)
 
     def settings(self) -> ReplicaSettings:
-        """Return what distinguishes this replica from the others."""
+        """Return this replica's settings."""
         return ReplicaSettings(
             secret=SECRET,
             listen_addresses=(f"{self.name}:2380",),
@@ -134,7 +134,7 @@ class SimReplica(Probe):
         )
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        """Build what stands on the replica; return all that runs for as long as it lives."""
+        """Build the replica's services; return the coroutines that run until it stops."""
         return [self.replica.run(), Compactor(self.replica, self.machine).run()]
 
     async def _live(self, work: Awaitable[None]) -> None:
@@ -148,13 +148,13 @@ class SimReplica(Probe):
                 self.stopped_by = error
                 self.stopped.set()
             elif not (isinstance(error, ServerStopped) and self._workers.stopped):
-                raise  # else it is from a task that had its turn between the crash and its end
+                raise  # ignored only from a task that ran between the crash and its cancellation
 
     def _trace(self, text: str) -> None:
         self.cluster.trace(f"{self.name}.{self.lives} {text}")
 
     async def crash(self, *, killed: bool = False) -> None:
-        """Lose power now, or only the process: nothing it does afterwards has any effect."""
+        """Simulate a power cut, or with ``killed`` a SIGKILL. Later actions have no effect."""
         self.up = False
         self._trace("crash")
         self._workers.stop()
@@ -165,21 +165,21 @@ class SimReplica(Probe):
         for task in self._tasks:
             if not task.cancelled():
                 task.result()
-        self.stopped_by = None  # only now: a task may have met the cut since
+        self.stopped_by = None  # only now, because a task may have hit the power cut meanwhile
         self.stopped = asyncio.Event()
         for hosted in self.hosted:
             for _ in range(3):
                 with suppress(ReadersBusy, PowerCut):  # SQLite may read as it closes
                     hosted.db.close()
                     break
-        self.hosted.clear()  # a start that fails leaves the parts of this life
+        self.hosted.clear()  # a failed restart leaves the old components in place
         if killed:
             self.disk.kill()
         else:
             self.disk.crash()
 
     async def stop(self) -> None:
-        """End in good order."""
+        """Shut the member down cleanly."""
         for task in self._tasks:
             task.cancel()
         for task in self._tasks:
@@ -190,7 +190,7 @@ class SimReplica(Probe):
 
 
 class SimCluster:
-    """Members ``1..size`` of one cluster."""
+    """A simulated cluster with the members ``1..size``."""
 
     def __init__(
         self, seed: int, folder: Path, size: int = 3, limits: ReplicaLimits = SMALL_LIMITS
@@ -239,7 +239,7 @@ class SimCluster:
         return value
 
     async def settle(self) -> None:
-        """Heal everything, start everybody, and wait until all have applied the same."""
+        """Heal the network, start all members, and wait until they have converged."""
         self.network.heal()
         for member in self.members:
             if member.stopped_by is not None:

@@ -1,4 +1,4 @@
-"""A member that joins a simulated cluster: an empty disk but for the addresses of the others."""
+"""A member that joins a simulated cluster, with a disk that holds only the member list."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.kit.sim_cluster import CLUSTER_ID, SMALL_STORAGE, SimCluster, SimRepl
 
 
 class JoiningReplica(SimReplica):
-    """Takes the identity that the cluster gave to ``record``."""
+    """A simulated replica that takes the identity which the cluster assigned in ``record``."""
 
     def __init__(self, cluster: SimCluster, record: Member, members: tuple[Member, ...]) -> None:
         super().__init__(cluster, len(cluster.members) + 1)

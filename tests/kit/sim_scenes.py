@@ -1,4 +1,4 @@
-"""Directed scenes on simulated replicas: a client's requests, and faults that hold up one part."""
+"""Building blocks of scripted scenarios on simulated replicas: requests, faults and checks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def play(
     limits: ReplicaLimits = SMALL_LIMITS,
     kind: type[SimCluster] = SimCluster,
 ) -> SimCluster:
-    """Start a cluster, wait for its leader, run ``scene``, end in good order."""
+    """Start a cluster, wait for its leader, run the scenario, and shut down cleanly."""
 
     async def main() -> SimCluster:
         cluster = kind(seed, folder, size, limits)
@@ -41,7 +41,7 @@ def play(
     return run_virtual(main, limit_s=SCENE_LIMIT_S)
 
 
-# --- who is who -----------------------------------------------------------------------------------
+# --- finding members ------------------------------------------------------------------------------
 def leader_of(cluster: SimCluster) -> SimReplica:
     leader = cluster.leader
     assert leader is not None
@@ -64,7 +64,7 @@ async def get(member: SimReplica, key: bytes, *, serializable: bool = False) -> 
 
 
 async def version_of(member: SimReplica, key: bytes) -> int:
-    """How many times a key was put."""
+    """Return the version of a key: how often it has been put."""
     found = (await member.kv.range(rpc_pb2.RangeRequest(key=key))).kvs
     return found[0].version if found else 0
 
@@ -88,9 +88,9 @@ def deafen(cluster: SimCluster, member: SimReplica) -> None:
 
 
 def slow_down(member: SimReplica, worker: str, latency_s: float) -> Callable[[], None]:
-    """Make each job of the workers with ``worker`` in their name take that long; return the undo.
+    """Set the job latency of the workers with ``worker`` in their name; return an undo function.
 
-    A job that is already due keeps its time.
+    A job that is already scheduled keeps its time.
     """
 
     def latency(rng: random.Random, name: str) -> float:
@@ -129,7 +129,7 @@ class LateWorker:
 
 
 class SleepyWorker(LateWorker):
-    """A worker that begins late."""
+    """A worker whose jobs start late."""
 
     def run(self, job: Callable[[], Any]) -> asyncio.Future[Any]:
         async def late() -> Any:
@@ -140,7 +140,7 @@ class SleepyWorker(LateWorker):
 
 
 class NothingSurvives(random.Random):
-    """Decides for a simulated disk that a power cut loses all that was not synced."""
+    """A ``Random`` with which a simulated disk loses all unsynced data at a power cut."""
 
     def random(self) -> float:
         return 1.0
@@ -149,9 +149,9 @@ class NothingSurvives(random.Random):
         return seq[0]
 
 
-# --- looking inside -------------------------------------------------------------------------------
+# --- inspection -----------------------------------------------------------------------------------
 def frames_entry(member: SimReplica, index: int) -> FramesEntry:
-    """Return the frames entry that stands at ``index`` of the member's log."""
+    """Return the frames entry at ``index`` of the member's log."""
     (entry,) = member.log.entries(index, index + 1, 1 << 30)
     content = entries.decode(entry.data)
     assert isinstance(content, FramesEntry)

@@ -1,4 +1,4 @@
-"""A witness on virtual time, disk and network, beside the servers of a `SimCluster`."""
+"""A simulated witness that runs alongside the servers of a `SimCluster`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class SimWitness:
-    """The witness of a cluster; it may crash and start again on the same disk."""
+    """A simulated witness, which may crash and restart on the same disk."""
 
     def __init__(self, cluster: SimCluster, number: int, tail: WitnessLogLimits) -> None:
         self.cluster, self.number, self.name = cluster, number, f"n{number}"
@@ -52,7 +52,7 @@ class SimWitness:
         )
 
     def prepare(self, manifest: LogManifest) -> None:
-        """Make this disk that of a member whose log begins at ``manifest``."""
+        """Initialize the disk as that of a member whose log starts at ``manifest``."""
         datadir = DataDir.open(self.disk, self.path)
         manifests.store(self.disk, self.path, manifest)
         RaftStorage.open(self.disk, datadir.raft_path, manifest, SMALL_STORAGE).close()
@@ -63,7 +63,7 @@ class SimWitness:
         return self.cluster.limits
 
     def observe(self) -> None:
-        """Put judges between this life of the witness and the rest."""
+        """A hook for subclasses, to install checkers after each start of the witness."""
 
     async def start(self) -> None:
         self.lives += 1
@@ -104,12 +104,12 @@ class SimWitness:
         except (PowerCut, Fatal) as error:
             self.stopped_by = error
             self.stopped(error)
-        except ServerStopped:  # from a task that had its turn between the crash and its end
+        except ServerStopped:  # from a task that ran between the crash and its cancellation
             if not self._workers.stopped:
                 raise
 
     def stopped(self, error: BaseException) -> None:
-        """Take note of what has ended this life."""
+        """A hook for subclasses, called with the error that stopped the witness."""
 
     def _told(self, event: str, fields: dict[str, Any]) -> None:
         self.log.append((event, fields))
@@ -119,7 +119,7 @@ class SimWitness:
         self.cluster.trace(f"{self.name}.{self.lives} {text}")
 
     async def crash(self) -> None:
-        """Lose power now."""
+        """Simulate a power cut."""
         self.up, self.stopped_by = False, None
         self._trace("crash")
         self._workers.stop()
@@ -133,7 +133,7 @@ class SimWitness:
         self.disk.crash()
 
     async def stop(self) -> None:
-        """End in good order."""
+        """Shut the witness down cleanly."""
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks)
@@ -142,7 +142,7 @@ class SimWitness:
 
 
 def prepare_site(cluster: SimCluster, witness: SimWitness) -> None:
-    """Make the disks those of a cluster that had the witness from the beginning."""
+    """Initialize the disks as those of a cluster that had the witness from the start."""
     records = [
         Member(m.number, m.name, (f"http://{m.name}:2380",), (f"http://{m.name}:2379",), False)
         for m in cluster.members
@@ -156,7 +156,7 @@ def prepare_site(cluster: SimCluster, witness: SimWitness) -> None:
 
 
 class SimSite(SimCluster):
-    """Two servers, members 1 and 2, and a witness, member 3, that was there from the beginning."""
+    """A simulated cluster of two servers, members 1 and 2, and a founding witness, member 3."""
 
     def __init__(
         self, *arguments: Any, tail: WitnessLogLimits | None = None, **settings: Any

@@ -1,4 +1,4 @@
-"""Users, keys and leases on a replica of one, without a server."""
+"""Authentication, keys and leases on a single replica, without a server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TTL_S = 100.0
 
 
 class SingleAuth(SingleEtcd):
-    """Root exists as ``root``/``secret``; alice (``wonder``) may do everything from a to b."""
+    """A one-replica auth service. ``populate`` adds root and alice, who may use keys a to b."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ class SingleAuth(SingleEtcd):
             self.change(rpc.AuthEnableRequest())
 
     def who(self, name: str) -> Caller:
-        """Return a caller as established now."""
+        """Return the user as a caller authenticated at the current auth revision."""
         return Caller(name, self.book.state.revision)
 
     @property

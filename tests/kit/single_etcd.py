@@ -1,4 +1,4 @@
-"""The KV service on a replica of one, with short calls for tests."""
+"""The KV service on a single replica, with convenient synchronous methods for tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ ALL = {"key": b"\0", "range_end": b"\0"}
 
 
 class SingleEtcd:
-    """Keyword arguments are the fields of the request; answers are the real messages."""
+    """A synchronous KV service.
+
+    Keyword arguments are request fields, and results are real messages.
+    """
 
     def __init__(self, path: str = ":memory:", **options: Any) -> None:
         self.machine = EtcdStateMachine()

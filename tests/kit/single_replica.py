@@ -1,7 +1,7 @@
-"""A replica of one: executes commands at once on a plain SQLite connection, for unit tests.
+"""A single replica for unit tests, which executes commands directly on a plain SQLite connection.
 
-It has the shape of ``ReplicaPort``, with savepoints, notes and leadership changes, but no log. The
-tests of everything above the node run on it.
+It implements ``ReplicaPort`` with savepoints, entry metadata and leadership changes, but has no
+log. The tests of all layers above the replica run on it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STEP_S = 0.005
 
 
 class SingleReplica:
-    """``ReplicaPort`` over one connection; every write commits before its answer."""
+    """A ``ReplicaPort`` on one SQLite connection. Every write commits before it returns."""
 
     member_id = 0xA1
     cluster_id = 0xC1
@@ -88,15 +88,15 @@ class SingleReplica:
         if not self.is_leader:
             raise errors.NoLeader
         if command.is_maintenance_step:
-            await asyncio.sleep(STEP_S)  # on the way to others, who ask for something meanwhile
+            await asyncio.sleep(STEP_S)  # simulates replication, during which other requests arrive
         if self.forwards and not command.is_leader_bound:
             command = self.machine.decode_command(self.machine.encode_command(command))
         return self.write_batch([command])[0]
 
     def write_batch(self, batch: Sequence[Any]) -> list[Any]:
-        """Execute commands as the leader's writer does: one transaction, a savepoint each.
+        """Execute commands as the leader does: in one transaction, with a savepoint for each.
 
-        Raises the refusal of a single command; in a longer batch it becomes that one's result.
+        The error of a single command is raised. In a longer batch it becomes that command's result.
         """
         machine, results = self.machine, []
         with self.session:
@@ -153,13 +153,13 @@ class SingleReplica:
             listener.leadership_started(self.term)
 
     def lose_leadership(self) -> None:
-        """Stop leading: listeners are told, writes are refused."""
+        """Step down: notify the listeners, and reject writes from now on."""
         self.is_leader = False
         for listener in self._listeners:
             listener.leadership_stopped()
 
     def gain_leadership(self) -> None:
-        """Lead in a new term, from the state in the tables."""
+        """Become leader in a new term, reloading the state from the tables."""
         self.term += 1
         self.is_leader = True
         with self.session:

@@ -1,8 +1,8 @@
-"""Links that delay and lose packets between machines, where the kernel has no netem.
+"""Links that delay and lose packets between machines, for kernels without netem.
 
-A process of its own carries each packet from one machine's tunnel device to another's, so TCP
-meets what a real link does to it: losses, repeated packets, a closing window. Only namespaces
-that the caller made are touched.
+A separate process forwards each packet from one machine's TUN device to another's, so TCP
+experiences real losses, retransmissions and a shrinking window. Only namespaces that the caller
+created are changed.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ class End(NamedTuple):
 
 
 def why_no_slow_links() -> str:
-    """Return why there can be none here; empty if there can."""
+    """Return why slow links cannot be created here, or "" if they can."""
     return "" if os.access("/dev/net/tun", os.R_OK | os.W_OK) else "no /dev/net/tun for this user"
 
 
 class SlowLinks:
-    """All packets between ``ends`` go over links of one kind; a context manager.
+    """A context manager that routes all packets between ``ends`` over equally slow, lossy links.
 
     Args:
-        ends: at most 16.
-        seed: of what is lost.
+        ends: at most 16 machines.
+        seed: determines which packets are lost.
     """
 
     def __init__(self, ends: Sequence[End], seed: int = 1) -> None:
@@ -71,7 +71,7 @@ class SlowLinks:
             raise RuntimeError("the links between machines could not be made")
 
     def be(self, delay_ms: float, loss_percent: float = 0.0, cut: Sequence[str] = ()) -> None:
-        """Delay each packet by ``delay_ms`` and lose some; all from and to addresses in ``cut``."""
+        """Set the links' delay and loss rate, and disconnect the addresses in ``cut``."""
         assert self._process.stdin is not None
         self._process.stdin.write(f"{delay_ms} {loss_percent} {','.join(cut)}\n")
         self._process.stdin.flush()
@@ -88,7 +88,7 @@ class SlowLinks:
 
 
 def _tunnel(number: int, own: End, ends: Sequence[End]) -> int:
-    """Make a device in the machine ``own`` that the way to all others leads through."""
+    """Create a TUN device in the machine ``own``, and route all other machines through it."""
     device = f"dq{os.getpid() % 1_000_000}x{number}"
     tunnel = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     fcntl.ioctl(tunnel, _TUNSETIFF, struct.pack("16sH22x", device.encode(), _PACKETS_ONLY))
@@ -105,7 +105,7 @@ def _tunnel(number: int, own: End, ends: Sequence[End]) -> int:
 
 
 class _Switch:
-    """Carries packets between tunnels until its input ends."""
+    """Forwards packets between TUN devices until its standard input ends."""
 
     def __init__(self, ends: Sequence[End], seed: int) -> None:
         self._random = random.Random(seed)
@@ -129,12 +129,12 @@ class _Switch:
                 continue
             if self._random.random() < self._loss or len(self._under_way) > _QUEUE_PACKETS_MAX:
                 continue
-            self._carried += 1  # packets that are due at once keep their order
+            self._carried += 1  # packets due at the same time keep their order
             due_s = time.monotonic() + self._delay_s
             heapq.heappush(self._under_way, (due_s, self._carried, self._tunnels[target], packet))
 
     def _pass_on(self) -> float | None:
-        """Deliver what is due; return how long until more is."""
+        """Deliver the packets that are due; return the time until the next one is."""
         waiting = self._under_way
         while waiting:
             left_s = waiting[0][0] - time.monotonic()

@@ -1,4 +1,4 @@
-"""A reader in the way."""
+"""A long-running read, for tests of checkpoints that readers block."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dqlite_py.sqlite.database import Database
 
 
 class SlowReader:
-    """A read on a thread of its own that keeps its snapshot until told, or until interrupted."""
+    """A read in its own thread that holds its snapshot until it is released or interrupted."""
 
     def __init__(self, database: Database, *, stubborn: bool = False) -> None:
         self.started, self.go_on = Event(), Event()
@@ -28,7 +28,7 @@ class SlowReader:
             self.error = error
 
     def _query(self, session: apsw.Connection) -> None:
-        if self._stubborn:  # between statements an interruption does not reach it
+        if self._stubborn:  # an interrupt has no effect between statements
             session.execute("SELECT count(*) FROM t").fetchall()
             self.started.set()
             assert self.go_on.wait(10)

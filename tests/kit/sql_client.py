@@ -16,7 +16,7 @@ SERVICE = pb.DESCRIPTOR.services_by_name["SQL"]
 
 
 class SqlClient:
-    """Each call raises ``Refused`` for a status that is not OK."""
+    """A grpcio client of the SQL service. Each call raises for a status other than OK."""
 
     def __init__(self, address: str, token: str | None = None) -> None:
         self._channel = grpc.insecure_channel(address, options=CHANNEL_OPTIONS)
@@ -37,7 +37,7 @@ class SqlClient:
         return response.FromString(answer)
 
     def stream(self, name: str, request: Any) -> Iterator[Any]:
-        """Make a call with many answers."""
+        """Make a server-streaming call, and yield its responses."""
         response = GetMessageClass(SERVICE.methods_by_name[name].output_type)
         try:
             for answer in self._channel.unary_stream(f"/{SERVICE.full_name}/{name}")(
@@ -48,7 +48,7 @@ class SqlClient:
             raise translated(error) from None
 
     def transact(self, requests: Iterator[pb.TransactRequest]) -> Iterator[pb.TransactResponse]:
-        """Open an interactive transaction; each request is read when the last is answered."""
+        """Run an interactive transaction with ``requests``, and yield its responses."""
         call = self._channel.stream_stream(
             f"/{SERVICE.full_name}/Transact",
             request_serializer=pb.TransactRequest.SerializeToString,
@@ -60,7 +60,7 @@ class SqlClient:
             raise translated(error) from None
 
     def execute(self, database: str, *statements: Any, **fields: Any) -> pb.ExecuteResponse:
-        """Run statements, texts or tuples of a text and one run's parameters."""
+        """Execute statements, each given as SQL text or as a tuple of text and parameters."""
         said = [statement(s) if isinstance(s, str) else statement(s[0], s[1]) for s in statements]
         request = pb.ExecuteRequest(database=database, statements=said, **fields)
         answer: pb.ExecuteResponse = self.call("Execute", request)

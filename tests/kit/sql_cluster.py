@@ -1,4 +1,4 @@
-"""Simulated clusters whose members serve SQL, and short ways to ask them."""
+"""Simulated clusters whose members serve SQL, and shortcuts for making requests to them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAME = "app"
 
 
 class SqlReplica(SimReplica):
-    """A member whose databases are for users' statements."""
+    """A simulated member that also runs the SQL service."""
 
     sql: SqlService
 
@@ -43,19 +43,19 @@ class SqlReplica(SimReplica):
             new_id=random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/ids").randbytes,
             request_timeout_s=self.cluster.limits.request_timeout_s,
             keyspace=KeyspaceTables(self.replica, self.machine),
-            pause=lambda _: None,  # a simulated thread has no others beside it
+            pause=lambda _: None,  # a simulated thread has no other threads to yield to
         )
 
 
 class SqlCluster(SimCluster):
-    """A cluster of such members."""
+    """A simulated cluster whose members serve SQL."""
 
     def make_member(self, number: int) -> SqlReplica:
         return SqlReplica(self, number)
 
 
 def statement(sql: str, *runs: Parameters) -> pb.Statement:
-    """Return a statement with the parameters of its runs."""
+    """Return a statement with one set of parameters for each execution."""
     found = pb.Statement(sql=sql)
     for run in runs:
         encode_parameters_into(found.parameters.add(), run)
@@ -110,7 +110,7 @@ async def query(member: SimReplica, sql: str, **fields: Any) -> tuple[list[Any],
 async def answer_to(
     member: SqlReplica, request: pb.QueryRequest, caller: Caller | None = None
 ) -> tuple[list[Any], pb.QueryResponse]:
-    """Return the rows of a query and the first piece of its answer."""
+    """Return the rows of a query and the first chunk of its response."""
     found = await member.sql.query(request, caller)
     try:
         pieces = [piece async for piece in found.responses()]
@@ -120,7 +120,7 @@ async def answer_to(
 
 
 def plain(row: pb.Row) -> Any:
-    """Return a row as a tuple, or its value if there is one only."""
+    """Return a row as a tuple, or its value if it has only one column."""
     found = tuple(
         None if value.WhichOneof("kind") is None else getattr(value, value.WhichOneof("kind"))
         for value in row.values

@@ -1,4 +1,4 @@
-"""One face for sqlite3, the driver and its asyncio twin, so that one test speaks of all three."""
+"""One interface for sqlite3 and the blocking and asyncio drivers, so one test covers all three."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dqlite_py.client.blob import AsyncBlob
 
 
 class Awaited:
-    """An object of the asyncio twin that is used like its sibling."""
+    """Wraps an object of the asyncio driver for use like its blocking counterpart."""
 
     def __init__(self, target: Any, run: Callable[[Any], Any]) -> None:
         self.__dict__.update(target=target, run=run)
@@ -61,7 +61,7 @@ class Awaited:
 
 
 class Driver:
-    """How to open connections to one database, and the module with the exceptions."""
+    """Opens connections to one database with one kind of driver. ``module`` has its exceptions."""
 
     def __init__(self, kind: str, place: str) -> None:
         self.kind = kind
@@ -93,5 +93,5 @@ class Driver:
 
 
 def of_file(directory: Path) -> Driver:
-    """Return plain sqlite3, for what must be the same there."""
+    """Return plain sqlite3 on a file, as the reference for the drivers' behaviour."""
     return Driver("sqlite3", str(directory / "plain.sqlite"))

@@ -1,4 +1,4 @@
-"""Watch streams of clients that stop reading: a window stays shut, or the socket is left alone."""
+"""Watch streams of clients that stop reading, by a closed window or an unread socket."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ PREFIX_BYTES = 5
 
 
 class StalledWatchers:
-    """Several streams on one connection, each with one watcher of everything below ``prefix``.
+    """Several watch streams on one connection, each with one watcher.
 
-    The ids of watchers differ, so that no two streams can share the bytes of a response.
+    The watch ids differ, so that no two streams can share the bytes of a response.
     """
 
     def __init__(self, port: int, create: dict[str, Any], ids: range) -> None:
@@ -42,8 +42,8 @@ class StalledWatchers:
     def wait_created(self) -> None:
         """Read until each stream has its first response.
 
-        The connection's window stays open for so long: the history that the first streams ask
-        for could fill it before the server has read the requests of the others.
+        The connection's window is kept open meanwhile, because the history for the first streams
+        could fill it before the server has read the other requests.
         """
         deadline = time.monotonic() + TIMEOUT_S
         while not all(self.responses.values()):
@@ -54,7 +54,7 @@ class StalledWatchers:
             self._take(data)
 
     def swallow(self) -> None:
-        """Read what the socket has, and open no window for it."""
+        """Read the available input without reopening any window."""
         while select.select([self._socket], [], [], 0)[0]:
             data = self._socket.recv(READ_BYTES)
             self._take(data)
@@ -98,7 +98,7 @@ class StalledWatchers:
 
 
 def last_of(responses: list[Any]) -> int:
-    """Return the newest revision of which a stream has had an event."""
+    """Return the revision of the last event in ``responses``, or 0."""
     return next((r.events[-1].kv.mod_revision for r in reversed(responses) if r.events), 0)
 
 

@@ -1,9 +1,9 @@
-"""Starts servers under test by forking a process that has imported the program already.
+"""Starts servers under test by forking a process that has already imported the program.
 
-An import is four fifths of the processor time of a start, and the tests start thousands. A forked
-server is a process of its own like any other: it reads its command line, takes signals, dies and
-leaves an exit code. What it lacks is the start of the interpreter. So whoever measures memory or a
-start, or alters the program, goes without. ``KIT_STARTS=forked`` turns it on, as all tests do.
+Imports take four fifths of the CPU time of a start, and the tests start thousands of servers. A
+forked server is an ordinary process: it parses its command line, handles signals and has an exit
+code. It only skips the interpreter's startup, so tests that measure memory or startup, or patch the
+program, do not use it. ``KIT_STARTS=forked`` enables forking, and is the tests' default.
 """
 
 from __future__ import annotations
@@ -28,25 +28,26 @@ PROGRAM: Final = [sys.executable, "-m", "dqlite_py", "server"]
 MOST_BYTES: Final = 1 << 20  # of a command line and an environment
 OPEN_FILES: Final = 1024
 HELD: Final[set[int]] = set()
-"""Descriptors that stay open while tests come and go: the starter's, and one for each server."""
-# Who sets one of these wants an interpreter of its own.
+"""Descriptors that stay open across tests: the fork server's, and one for each server."""
+# A process with one of these variables needs a fresh interpreter.
 OF_INTERPRETERS: Final = ("PYTHONPATH", "PYTHONHASHSEED", "COVERAGE", "LD_", "MALLOC")
 
 
 class Forked:
-    """A server as ``subprocess.Popen`` would show it."""
+    """A forked server, with the interface of ``subprocess.Popen``."""
 
     def __init__(self, args: Sequence[str], pid: int, told: socket.socket) -> None:
         self.args = args
         self.pid = pid
         self.returncode: int | None = None
-        self._told = told  # gets the exit code
+        self._told = told  # receives the exit code
         HELD.add(told.fileno())
-        self._looking = threading.Lock()  # a proxy asks from a thread of its own who runs
+        self._looking = threading.Lock()  # a proxy polls from its own thread
 
     def poll(self) -> int | None:
-        """Return the exit code, None while it runs."""
-        if self._looking.acquire(blocking=False):  # else somebody waits for it, so it runs
+        """Return the exit code, or None while the process runs."""
+        # Otherwise another thread is waiting, so it still runs.
+        if self._looking.acquire(blocking=False):
             try:
                 self._look(0)
             finally:
@@ -68,7 +69,7 @@ class Forked:
             self._told.close()
 
     def send_signal(self, number: int) -> None:
-        """Send a signal unless it has ended."""
+        """Send a signal unless the process has exited."""
         if self.poll() is None:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
@@ -81,7 +82,7 @@ class Forked:
 
 
 class Starter:
-    """The process that has imported the program; it ends with the one that made it."""
+    """The fork server: a process that has imported the program. It exits with its parent."""
 
     def __init__(self) -> None:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -103,14 +104,14 @@ class Starter:
         return Forked(command, int(self._socket.recv(16)), told)
 
     def close(self) -> None:
-        """End it; servers that run go on."""
+        """Stop the fork server. Running servers continue."""
         HELD.discard(self._socket.fileno())
         self._socket.close()
         self._process.wait()
 
 
 def start(command: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes] | Forked:
-    """Start a process whose output goes to ``log``, by forking if it is a server and may be."""
+    """Start a process whose output goes to ``log``, by forking if possible."""
     if not _may_fork(command, os.environ):
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT)
     return _starter().start(command, log.fileno())
@@ -133,8 +134,8 @@ def _may_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
 
 
 def _serve(requests: socket.socket) -> None:
-    """Fork for each request, and tell each exit code to who asked."""
-    running: dict[int, tuple[int, socket.socket]] = {}  # by the descriptor of the process
+    """Fork a server for each request, and send each exit code to its requester."""
+    running: dict[int, tuple[int, socket.socket]] = {}  # by pidfd
     while True:
         for ready in select.select([requests, *running], [], [])[0]:
             if ready is not requests:
@@ -159,7 +160,7 @@ def _serve(requests: socket.socket) -> None:
 
 
 def _become(arguments: list[str], environment: dict[str, str], log: int) -> NoReturn:
-    """Be a server with this command line."""
+    """Run the server with this command line in the forked child."""
     os.environ.clear()
     os.environ.update(environment)
     for old, new in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):

@@ -8,7 +8,7 @@ from dqlite_py.replica.contract import SqlConnection
 
 
 class StatementMachine:
-    """Keeps nothing in memory; see ``node.contract.Machine``."""
+    """A state machine for tests that executes one SQL statement per command and keeps no state."""
 
     validates_before_writing = False
     has_derived_state = False

@@ -1,4 +1,4 @@
-"""Servers under TLS: lone members, clusters, and an echo for contexts alone."""
+"""Servers with TLS: single members, clusters, and an echo server for testing contexts."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.kit.pki import Authority, Pair
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Address, Dqlite, Options, under_test
 
-# --- a lone member that serves its clients under TLS only -----------------------------------------
+# --- a single member that serves its clients only over TLS ----------------------------------------
 CLIENT_URLS = ("--listen-client-urls=", "--advertise-client-urls=")
 
 
 def under_tls(member: ServerProcess, pair: Pair, *extra: str) -> list[str]:
-    """Return the command of a member, which is not started, with this certificate for clients."""
+    """Return a member's command line, changed to serve clients over TLS with this certificate."""
     plain = (
         flag.replace("http://", "https://") if flag.startswith(CLIENT_URLS) else flag
         for flag in member.command
@@ -30,7 +30,7 @@ def under_tls(member: ServerProcess, pair: Pair, *extra: str) -> list[str]:
 
 @contextmanager
 def tls_server(folder: Path, pair: Pair, *extra: str) -> Iterator[ServerProcess]:
-    """Start a member with this certificate, and ``extra`` flags; it has said it is ready."""
+    """Start a single member with this certificate and ``extra`` flags, and yield it when ready."""
     with Cluster(under_test(), size=1, directory=folder) as cluster:
         (lone,) = cluster.members
         lone.command = under_tls(lone, pair, *extra)
@@ -38,7 +38,7 @@ def tls_server(folder: Path, pair: Pair, *extra: str) -> Iterator[ServerProcess]
         yield lone
 
 
-# --- clusters whose clients and members speak under mutual TLS ------------------------------------
+# --- clusters with mutual TLS for clients and peers -----------------------------------------------
 SECURE_FLAGS = (
     "--initial-cluster=",
     "--server=",
@@ -51,7 +51,7 @@ SECURE_FLAGS = (
 
 
 def under_https(command: Sequence[str]) -> list[str]:
-    """Return the command line with every URL under TLS."""
+    """Return the command line with ``https`` in every URL."""
     return [
         flag.replace("http://", "https://") if flag.startswith(SECURE_FLAGS) else flag
         for flag in command
@@ -69,7 +69,7 @@ def client_flags(pair: Pair, ca: Authority) -> list[str]:
 
 
 def peer_flags(pair: Pair, ca: Authority) -> list[str]:
-    """Return the same for members."""
+    """Return etcd's flags that serve peers with ``pair`` and verify them with ``ca``."""
     return [
         f"--peer-cert-file={pair.certificate}",
         f"--peer-key-file={pair.key}",
@@ -97,7 +97,7 @@ class SecureDqlite(Dqlite):
 
 
 def credentials(ca: Authority, pair: Pair | None) -> grpc.ChannelCredentials:
-    """Return what a client shows, if anything, and whom it trusts."""
+    """Return grpcio credentials that trust ``ca`` and present ``pair``, if it is given."""
     shown = (None, None) if pair is None else (pair.key.read_bytes(), pair.certificate.read_bytes())
     return grpc.ssl_channel_credentials(ca.path.read_bytes(), *shown)
 
@@ -113,13 +113,13 @@ def secure_cluster(
     return cluster
 
 
-# --- a loopback server that echoes one line a connection, and a client for it ---------------------
+# --- a loopback server that echoes one line per connection, and its client ------------------------
 TIMEOUT_S = 10.0
 
 
 @asynccontextmanager
 async def echoing(context: ssl.SSLContext) -> AsyncIterator[int]:
-    """Serve while the block lasts; give the port."""
+    """Run a TLS echo server for the duration of the block, and yield its port."""
     writers: list[asyncio.StreamWriter] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -140,7 +140,7 @@ async def echoing(context: ssl.SSLContext) -> AsyncIterator[int]:
 
 
 async def ask(port: int, context: ssl.SSLContext, host: str = "127.0.0.1") -> ssl.SSLObject:
-    """Echo a line; return the connection's TLS. Raises ssl.SSLError or ConnectionError."""
+    """Echo a line and return the connection's SSLObject. Raises ssl.SSLError or ConnectionError."""
     async with asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", port, ssl=context, server_hostname=host

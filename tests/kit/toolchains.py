@@ -1,8 +1,8 @@
 """Programs in other languages that tests run, built from package registries into a cache.
 
-The cache lies outside the repository: ``DQLITE_PY_TEST_CACHE`` or ``~/.cache/dqlite-py-tests``.
-A build is named by a digest of its sources, so that a change builds anew; it is made in a
-temporary folder and renamed, so that a build cut short is never used.
+The cache is outside the repository, in ``DQLITE_PY_TEST_CACHE`` or ``~/.cache/dqlite-py-tests``. A
+build is named by a digest of its sources, so a change triggers a rebuild. It is made in a temporary
+directory and then renamed, so an interrupted build is never used.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class NotBuilt(Exception):
 
 
 def cache() -> Path:
-    """Return the folder of the built programs."""
+    """Return the directory of the built programs."""
     named = os.environ.get("DQLITE_PY_TEST_CACHE")
     return Path(named) if named else Path.home() / ".cache" / "dqlite-py-tests"
 
@@ -64,20 +64,20 @@ def node_folder(sources: str, *, build: bool) -> Path:
 
 
 def python_packages(sources: str) -> Path:
-    """Return a folder with the packages that requirements.txt in ``sources`` names, and no others.
+    """Return a directory with exactly the packages in the requirements.txt of ``sources``.
 
-    Raises NotBuilt, saying why, when they can not be installed.
+    Raises NotBuilt with the reason if they cannot be installed.
     """
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    pip += ["--retries=2", "--timeout=10"]  # a machine without network shall not wait for long
+    pip += ["--retries=2", "--timeout=10"]  # fail quickly without a network
     what = ["--no-deps", "--target", "packages", "--requirement", "requirements.txt"]
     return _installed(sources, sys.executable, sys.version, [*pip, *what]) / "packages"
 
 
 def npm_packages(sources: str) -> Path:
-    """Return a copy of ``sources`` with the packages that its lock file names.
+    """Return a copy of ``sources`` with the packages of its lock file installed.
 
-    Raises NotBuilt, saying why, when they can not be installed.
+    Raises NotBuilt with the reason if they cannot be installed.
     """
     command = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"]
     command += ["--fetch-retries=2", "--fetch-retry-mintimeout=500", "--fetch-timeout=30000"]
@@ -85,9 +85,9 @@ def npm_packages(sources: str) -> Path:
 
 
 def conda_programs(package: str, version: str, *, build: bool) -> Path:
-    """Return the folder with the programs of a package from conda-forge.
+    """Return the directory with the programs of a package from conda-forge.
 
-    Raises NotBuilt when they are not in the cache, and may not or cannot be installed.
+    Raises NotBuilt if they are not in the cache, and may not or cannot be installed.
     """
     folder = cache() / f"{package}-{version}"
     if not folder.exists():
@@ -111,9 +111,9 @@ def built(
     build: bool,
     beside: Path = INTEROP,
 ) -> Path:
-    """Return the folder that ``make`` filled, given a copy of ``sources`` (a folder in ``beside``).
+    """Return the cached directory that ``make`` built from a copy of ``sources``.
 
-    Raises NotBuilt when ``tool`` is missing, or it is not in the cache and ``build`` is false.
+    Raises NotBuilt if ``tool`` is missing, or if the build is not cached and ``build`` is false.
     """
     requirement = _requirement_name(tool, sources)
     if shutil.which(tool) is None:
@@ -154,11 +154,11 @@ def _digest(origin: Path, package: str) -> str:
     return found.hexdigest()[:16]
 
 
-_not_to_be_had: dict[str, str] = {}  # what could not be installed is not asked for again
+_not_to_be_had: dict[str, str] = {}  # failed installations are not retried
 
 
 def _installed(sources: str, tool: str, version: str, command: list[str]) -> Path:
-    """Install from a registry; what keeps it from that keeps tests from running, no more."""
+    """Install packages from a registry. A failure raises NotBuilt, which skips the test."""
     if sources in _not_to_be_had:
         raise NotBuilt(_requirement_name(tool, sources), _not_to_be_had[sources])
 

@@ -1,4 +1,4 @@
-"""Calls of every unary method by one client, with the metadata by which users are known."""
+"""A client for etcd's methods that sends authentication tokens, and builders of auth requests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ METHODS = {
 
 
 class UserClient:
-    """One channel to one member; the request's type says which method is meant."""
+    """A channel to one member. The type of a request selects the method."""
 
     def __init__(self, address: str, credentials: grpc.ChannelCredentials | None = None) -> None:
         self._channel = (
@@ -44,7 +44,7 @@ class UserClient:
         self._channel.close()
 
     def call(self, request: Any, token: str | None = None, **metadata: str) -> Any:
-        """Send one unary request; raise ``Refused`` for any error."""
+        """Send one unary request and return its response; raise if it fails."""
         path, response_type = METHODS[request.DESCRIPTOR.full_name]
         if token is not None:
             metadata["token"] = token
@@ -57,7 +57,7 @@ class UserClient:
         return response_type.FromString(answer)
 
     def outcome(self, request: Any, token: str | None = None, **metadata: str) -> Any:
-        """Return what came of a request, without what differs between clusters."""
+        """Return a request's response or error, without the fields that differ between clusters."""
         try:
             answer = self.call(request, token, **metadata)
         except Refused as refused:
@@ -73,12 +73,12 @@ class UserClient:
         return type(answer).__name__, str(answer)
 
     def log_in(self, name: str, password: str) -> str:
-        """Return a token; raise ``Refused``."""
+        """Authenticate a user and return the token."""
         request = rpc.AuthenticateRequest(name=name, password=password)
         return str(self.call(request).token)
 
     def bidi(self, service: str, method: str, response: Any, token: str | None = None) -> Stream:
-        """Open a stream of both directions."""
+        """Open a bidirectional stream."""
         stub = self._channel.stream_stream(
             f"/etcdserverpb.{service}/{method}",
             request_serializer=lambda message: message.SerializeToString(),
@@ -91,7 +91,7 @@ class UserClient:
         return self.bidi("Watch", "Watch", rpc.WatchResponse, token)
 
     def renew(self, lease: int, token: str | None = None) -> Any:
-        """Renew a lease once; raise ``Refused``."""
+        """Renew a lease once and return the response."""
         with self.bidi("Lease", "LeaseKeepAlive", rpc.LeaseKeepAliveResponse, token) as stream:
             stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
             return next(stream)
@@ -114,7 +114,7 @@ def grant(role: str, key: bytes, range_end: bytes = b"", kind: int = READWRITE) 
 
 
 def found(client: UserClient) -> str:
-    """Make root, and alice who may do everything below ``a``; enable; return root's token."""
+    """Add root and alice, who may use the prefix ``a``; enable auth; return root's token."""
     for request in (
         add_user("root", "secret"),
         grant_role("root", "root"),

@@ -1,4 +1,4 @@
-"""What a watch stream may have sent, checked response by response against the store's history."""
+"""A model of a watch stream, which checks each response against the store's history."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ class Instance:
     fields: dict[str, Any]
     start: int
     expected: list[FakeChange]
-    given: int = 0  # how many of ``expected`` have come
+    given: int = 0  # how many of ``expected`` have arrived
     in_fragments: bool = False
 
     @property
     def last(self) -> int:
-        """The revision of the last event that has come, or the one before the start."""
+        """The revision of the last event received, or the one before the start revision."""
         return self.expected[self.given - 1].revision if self.given else self.start - 1
 
 
 @dataclass
 class StreamModel:
-    """One stream: what was asked, in order, and what that leaves possible."""
+    """The model of one watch stream: its pending create requests and its active watchers."""
 
     store: FakeStore
     asked: deque[dict[str, Any]] = field(default_factory=deque)
@@ -45,7 +45,7 @@ class StreamModel:
     _next_id: int = 0
 
     def check(self, responses: list[rpc.WatchResponse], *, complete: bool) -> None:
-        """Judge a whole stream; with ``complete`` nothing may still be missing."""
+        """Check all responses of a stream. With ``complete``, no event may be missing."""
         for response in responses:
             self._judge(response)
         if complete:

@@ -11,7 +11,7 @@ from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.loop import run_virtual
 from tests.kit.watching import FakeStore, SlowReplica, WatchClient
 
-QUIET_S = 5.0  # virtual; long enough for anything that is going to happen
+QUIET_S = 5.0  # virtual; long enough for all pending work
 EVERYTHING = (b"\x00", b"\x00")
 
 

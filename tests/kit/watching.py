@@ -1,4 +1,4 @@
-"""A store that lives in a list, and watch clients that remember what they were sent."""
+"""A list-based fake store, and watch clients that record their responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.kit.fake_replica import FakeReplica
 
 @dataclass(frozen=True)
 class FakeChange:
-    """What one revision did to one key, as the store remembers it."""
+    """The change of one key at one revision, as the fake store records it."""
 
     revision: int
     key: bytes
@@ -46,7 +46,7 @@ class FakeStore:
     reads: int = 0
 
     def commit(self, *writes: tuple[bytes, bytes | None]) -> int:
-        """Make one revision of several writes (value None: delete) and tell those who listen."""
+        """Commit several writes as one revision (value None deletes), and notify the listeners."""
         self.revision += 1
         for key, value in writes:
             before = self.latest.get(key)
@@ -68,7 +68,7 @@ class FakeStore:
         return self.revision
 
     def compact(self, revision: int, *, rows: bool = True) -> None:
-        """Forget history below ``revision``; without ``rows`` it is still there to be read."""
+        """Compact the history below ``revision``. Without ``rows``, the old rows stay readable."""
         assert revision <= self.revision
         self.compact_revision = max(self.compact_revision, revision)
         if rows:
@@ -92,7 +92,7 @@ class FakeStore:
         )
 
     def read_encoded_events(self, session: Any, *_: Any) -> None:
-        """Leave all to ``changes``: there is no SQLite that could encode it."""
+        """Return None, so that the caller uses ``changes``: this store has no SQLite."""
 
     def previous_key_value(self, session: Any, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
         for change in reversed(self.all_changes):
@@ -102,7 +102,7 @@ class FakeStore:
 
 
 def inside(key: bytes, first: bytes, end: bytes) -> bool:
-    """Tell whether a key is in an interval given as in a range request."""
+    """Return whether a key is in an interval given as in a range request."""
     if not end:
         return key == first
     return key >= first and (end == b"\x00" or key < end)
@@ -126,7 +126,7 @@ def key_value(change: FakeChange) -> kv_pb2.KeyValue:
 
 
 class SlowReplica(FakeReplica):
-    """A replica whose reader threads take a while, before and after they look."""
+    """A fake replica whose reads are delayed both before and after the query."""
 
     def __init__(self, delay_s: Callable[[], float] = lambda: 0.001) -> None:
         super().__init__()
@@ -148,7 +148,7 @@ class SlowReplica(FakeReplica):
 
 
 class WatchClient:
-    """One stream: what is asked goes in, what is sent is kept in ``responses``."""
+    """The client of one watch stream. It records what it receives in ``responses``."""
 
     def __init__(
         self,
@@ -202,13 +202,13 @@ class WatchClient:
         self._requests.put_nowait(None)
 
     async def received(self, count: int) -> list[rpc.WatchResponse]:
-        """Return all responses once there are at least ``count``."""
+        """Wait until there are at least ``count`` responses, and return all of them."""
         async with self._arrived:
             await self._arrived.wait_for(lambda: len(self.responses) >= count)
         return self.responses
 
     def events(self, watch_id: int = 0) -> list[tuple[int, bytes, bytes | None]]:
-        """Return (revision, key, value or None for a deletion) of what a watcher was sent."""
+        """Return a watcher's events as (revision, key, value), with None for a deletion."""
         return [
             (event.kv.mod_revision, event.kv.key, None if event.type else event.kv.value)
             for response in self.responses

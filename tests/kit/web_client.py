@@ -11,7 +11,7 @@ from dqlite_py.http.web import WebHandler, WebRequest
 
 
 class RecordedAnswer:
-    """Implements WebResponse; ``whole`` says whether the handler came to an end."""
+    """A ``WebResponse`` that records the response, and whether the handler finished."""
 
     def __init__(self) -> None:
         self.status = 0

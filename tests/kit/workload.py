@@ -1,4 +1,4 @@
-"""Clients that write all the time, remember what they were told, and check it afterwards."""
+"""Clients that write continuously, record each outcome, and verify the cluster afterwards."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PAGE_KEYS = 5_000
 
 @dataclass
 class Told:
-    """What the servers answered: the only truth that a client has."""
+    """The outcomes of writes as the clients saw them: acknowledged, unknown or rejected."""
 
     acknowledged: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
     unknown: dict[bytes, bytes] = field(default_factory=dict)
@@ -71,7 +71,7 @@ class Writers:
                 answer = client.put(key, value, timeout_s=CALL_TIMEOUT_S)
             except Refused as error:
                 self._note_refusal(key, value, error)
-                # A member that is down refuses at once; a spinning client would starve the rest.
+                # A member that is down fails at once, and a spinning client would starve the rest.
                 self._stop.wait(0.02)
             else:
                 with self._lock:
@@ -85,7 +85,7 @@ class Writers:
                 self.told.refused[key] = str(error)
 
     def wait_for(self, more: int, timeout_s: float = 30.0) -> None:
-        """Return when ``more`` further writes have been acknowledged."""
+        """Wait until ``more`` further writes have been acknowledged."""
         target = len(self.told.acknowledged) + more
         eventually(
             lambda: len(self.told.acknowledged) >= target or bool(self._failures),
@@ -110,7 +110,7 @@ def read_all(client: EtcdClient, prefix: bytes, *, serializable: bool) -> dict[b
 
 
 def assert_kept(told: Told, prefix: bytes, clients: Sequence[EtcdClient]) -> None:
-    """Require that every member holds what was acknowledged, and nothing that was refused."""
+    """Assert that every member has all acknowledged writes, and none that was rejected."""
     for client in clients:
         found = read_all(client, prefix, serializable=True)
         lost = [key for key in told.acknowledged if key not in found]
@@ -123,7 +123,7 @@ def assert_kept(told: Told, prefix: bytes, clients: Sequence[EtcdClient]) -> Non
 
 
 def assert_same_hash(cluster: Cluster) -> None:
-    """Require that all members hash the same contents at the same revision."""
+    """Assert that all members have the same hash at the same revision."""
     cluster.wait_level()
     answers = [member.client.hash_kv() for member in cluster.members]
     hashes = {(answer.hash, answer.header.revision, answer.compact_revision) for answer in answers}

@@ -1,4 +1,4 @@
-"""Losses found in pysyncobj (docs/decisions/0001), staged on the way between two members."""
+"""Defects found in pysyncobj (docs/decisions/0001), tested against the peer transport."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def run_by_a_stranger() -> str:
     return "done"
 
 
-# What an unpickler takes for "call this function without arguments".
+# A pickle that calls this function without arguments.
 PICKLED = f"c{__name__}\n{run_by_a_stranger.__name__}\n(tR.".encode()
 HELLO = [HANDSHAKE_MAGIC, 1, 1, CLUSTER_ID, 1, 2, bytes(32), bytes(16), 1]
 APPEND = Message(
@@ -70,11 +70,11 @@ ATTACKS = {
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_p6_what_a_stranger_sends_is_neither_run_nor_believed(attack: str) -> None:
-    """There: each message is unpickled before its sender is known, so who reaches the port runs
-    code in the node.
+def test_p6_input_from_an_unauthenticated_sender_is_neither_run_nor_trusted(attack: str) -> None:
+    """Nothing is unpickled, and a sender that cannot prove the secret is rejected.
 
-    Here: nothing is unpickled at all, and who can not prove to know the secret is turned away.
+    pysyncobj unpickles each message before it knows the sender, so anyone who reaches the port can
+    run code in the node.
     """
 
     async def main() -> None:
@@ -120,10 +120,10 @@ def append_of(size_bytes: int) -> Message:
 
 
 def test_p10_entries_of_every_size_near_64_kib_arrive_whole() -> None:
-    """There: entries travel in pieces of 64 KiB, and a wrong length decides which piece is the
-    last, so 15 of 35 sizes near 128 KiB raise in the follower.
+    """A message is one frame, however TCP splits it.
 
-    Here: a message is one frame, however TCP cuts it.
+    pysyncobj sends entries in chunks of 64 KiB and misidentifies the last one, so 15 of 35 sizes
+    near 128 KiB raise in the follower.
     """
 
     async def main() -> None:

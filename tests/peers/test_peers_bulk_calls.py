@@ -14,7 +14,7 @@ from tests.peers.test_peers_calls import pair
 
 
 @pytest.mark.parametrize(("request_bytes", "response_bytes"), [(2000, 0), (0, 2000)])
-def test_only_bulk_calls_are_refused_while_much_is_unsent(
+def test_only_bulk_calls_are_rejected_on_a_congested_connection(
     request_bytes: int, response_bytes: int
 ) -> None:
     async def main() -> None:
@@ -32,7 +32,7 @@ def test_only_bulk_calls_are_refused_while_much_is_unsent(
 
 
 @pytest.mark.parametrize(("method", "is_cancelled"), [("sql.execute", True), ("other", False)])
-def test_a_bulk_call_that_is_given_up_is_cancelled(method: str, is_cancelled: bool) -> None:
+def test_an_abandoned_bulk_call_is_cancelled_on_the_peer(method: str, is_cancelled: bool) -> None:
     async def main() -> None:
         _, one, two = pair()
         finished: list[bytes] = []

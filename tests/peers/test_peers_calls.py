@@ -47,7 +47,7 @@ def _coroutine(payload: bytes) -> PeerCallResult:
 
 
 @pytest.mark.parametrize("kind", [_bytes, _future, _coroutine])
-def test_a_call_returns_the_handlers_answer_in_each_of_its_forms(kind) -> None:  # type: ignore[no-untyped-def]
+def test_a_call_returns_the_handlers_result_in_each_of_its_forms(kind) -> None:  # type: ignore[no-untyped-def]
     async def main() -> None:
         _, one, two = pair()
         two.handler.answer = lambda from_id, method, payload: kind(
@@ -156,7 +156,7 @@ def test_a_call_held_for_a_connection_that_is_not_made_was_not_sent() -> None:
     run_virtual(main)
 
 
-def test_a_call_without_an_answer_in_time_is_unknown_and_a_late_answer_is_ignored() -> None:
+def test_a_call_that_times_out_is_unknown_and_a_late_response_is_ignored() -> None:
     async def main() -> None:
         net, one, two = pair()
         answers: list[asyncio.Future[bytes]] = []
@@ -194,7 +194,7 @@ def test_a_call_whose_connection_breaks_is_unknown() -> None:
     run_virtual(main)
 
 
-def test_calls_under_way_fail_when_the_transport_stops() -> None:
+def test_pending_calls_fail_when_the_transport_stops() -> None:
     async def main() -> None:
         net, one, two = pair()
         two.handler.answer = lambda *_: net.loop.create_future()
@@ -211,7 +211,7 @@ def test_calls_under_way_fail_when_the_transport_stops() -> None:
     run_virtual(main)
 
 
-def test_calls_in_flight_are_bounded_and_a_cancelled_call_makes_room() -> None:
+def test_calls_in_flight_are_bounded_and_a_cancelled_call_frees_its_slot() -> None:
     async def main() -> None:
         net, one, two = pair(limits=SMALL)
         two.handler.answer = lambda *_: net.loop.create_future()
@@ -223,7 +223,7 @@ def test_calls_in_flight_are_bounded_and_a_cancelled_call_makes_room() -> None:
                 await one.transport.call(2, "m", b"", 1)
             calls[0].cancel()
             await asyncio.wait([calls[0]])
-            # the caller has room again; the server still works on all four and refuses the fifth
+            # The caller has a free slot, but the server still runs all four and rejects the fifth.
             with pytest.raises(TooManyRequests):
                 await one.transport.call(2, "m", b"", 1)
             assert two.transport.counters.calls_served == 4
@@ -253,7 +253,7 @@ def test_a_call_that_does_not_fit_is_not_sent() -> None:
     run_virtual(main)
 
 
-def test_a_caller_that_reads_no_answers_is_disconnected() -> None:
+def test_a_caller_that_reads_no_responses_is_disconnected() -> None:
     async def main() -> None:
         net, one, two = pair(limits=SMALL)
         two.handler.answer = lambda *_: bytes(40 << 10)

@@ -58,7 +58,7 @@ def test_another_cluster_is_refused() -> None:
     run_virtual(main)
 
 
-def test_a_client_that_looks_whose_port_it_is_gets_an_answer() -> None:
+def test_a_client_that_probes_the_peer_port_gets_a_rejection() -> None:
     async def main() -> None:
         net = network()
         two = SimMember(net, 2, [])
@@ -110,7 +110,7 @@ def _hello(**changes: Any) -> list[Any]:
     return list((fields | changes).values())
 
 
-def test_the_acceptors_own_proof_sent_back_to_it_proves_nothing() -> None:
+def test_a_reflected_proof_is_rejected() -> None:
     async def main() -> None:
         net = network()
         two = SimMember(net, 2, [])
@@ -126,8 +126,8 @@ def test_the_acceptors_own_proof_sent_back_to_it_proves_nothing() -> None:
     run_virtual(main)
 
 
-def test_a_members_challenge_answered_by_the_member_itself_on_a_second_connection_fails() -> None:
-    """The dialer is made to prove itself to a thief who passes everything on to the dialer."""
+def test_a_challenge_relayed_to_its_own_sender_fails() -> None:
+    """An attacker relays the dialer's handshake back to the dialer on a second connection."""
 
     async def main() -> None:
         net = network()
@@ -148,7 +148,7 @@ def test_a_members_challenge_answered_by_the_member_itself_on_a_second_connectio
     run_virtual(main)
 
 
-def test_a_recorded_handshake_does_not_work_again() -> None:
+def test_a_replayed_handshake_is_rejected() -> None:
     async def main() -> None:
         net = network()
         recorded: list[bytes] = []
@@ -225,7 +225,7 @@ def test_no_common_protocol_version_is_refused_and_a_newer_hello_is_not() -> Non
         (encode_frame(["rejected", ["DiskFailed", ["/", "x"]]]), "PeerFailed"),
     ],
 )
-def test_bytes_that_are_no_handshake_end_the_connection_at_once(sent: bytes, expected: str) -> None:
+def test_invalid_handshake_bytes_end_the_connection_at_once(sent: bytes, expected: str) -> None:
     async def main() -> None:
         net = network()
         two = SimMember(net, 2, [])
@@ -258,7 +258,7 @@ def test_half_a_frame_and_then_silence_ends_with_the_handshake_timeout(sent: byt
     run_virtual(main)
 
 
-def test_strangers_are_bounded_and_members_get_in_once_they_are_gone() -> None:
+def test_unauthenticated_connections_are_bounded_and_members_get_in_afterwards() -> None:
     async def main() -> None:
         net = network()
         two = SimMember(net, 2, [], limits=TransportLimits(max_unauthenticated_connections=3))
@@ -319,7 +319,7 @@ def test_a_newer_connection_replaces_the_older_whose_bytes_no_longer_count() -> 
         old, two = SimMember(net, 1, [2]), SimMember(net, 2, [])
         async with running(two, old):
             await old.until_connected()
-            # What the old process sent is held up in the network while a new one connects.
+            # The old process's bytes are delayed in the network while a new one connects.
             old.transport.send(heartbeat(1, 2, 66))
             await asyncio.sleep(0)
             old_streams = [stream for stream in net.streams() if stream.owner == "member1"]

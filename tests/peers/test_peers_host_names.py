@@ -1,4 +1,4 @@
-"""Members known by name may change their addresses: nothing remembers what a name meant."""
+"""Members addressed by host name may change their IP addresses, so lookups are not cached."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ def test_messages_sent_while_the_connection_is_being_made_arrive() -> None:
     run_virtual(main)
 
 
-def test_a_message_to_a_peer_that_is_down_is_dropped_and_told() -> None:
+def test_a_message_to_a_peer_that_is_down_is_dropped_and_reported() -> None:
     async def main() -> None:
         one = SimMember(network(), 1, [2])
         async with running(one):
@@ -171,7 +171,7 @@ def test_the_connection_comes_back_after_it_broke_and_after_the_peer_restarted()
             async with running(reborn):
                 started_s = net.loop.time()
                 await one.until_connected()
-                # the reborn member's own dialling ends the wait before the next attempt
+                # the restarted member dials, which ends the backoff
                 assert net.loop.time() - started_s < 0.1
                 one.transport.send(heartbeat(1, 2, 9))
                 await until(lambda: reborn.handler.messages)
@@ -179,7 +179,7 @@ def test_the_connection_comes_back_after_it_broke_and_after_the_peer_restarted()
     run_virtual(main)
 
 
-def test_a_silent_peer_is_given_up_on_both_sides_and_an_idle_one_is_kept() -> None:
+def test_a_silent_peer_is_disconnected_on_both_sides_and_an_idle_one_is_kept() -> None:
     async def main() -> None:
         net = network()
         one, two = SimMember(net, 1, [2]), SimMember(net, 2, [])
@@ -198,7 +198,7 @@ def test_a_silent_peer_is_given_up_on_both_sides_and_an_idle_one_is_kept() -> No
     run_virtual(main)
 
 
-def test_a_connection_that_takes_long_to_carry_what_was_sent_is_kept() -> None:
+def test_a_slow_link_with_a_long_backlog_is_not_disconnected() -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
         free_s = 0.0  # when the link to member 2 has carried all that it was given
@@ -256,7 +256,7 @@ def test_a_changed_peer_url_moves_the_connection() -> None:
     run_virtual(main)
 
 
-def test_two_processes_that_are_one_member_are_told_of_once() -> None:
+def test_two_processes_with_one_member_id_are_reported_once() -> None:
     async def main() -> None:
         net = network()
         one = SimMember(net, 1, [2])
@@ -272,7 +272,7 @@ def test_two_processes_that_are_one_member_are_told_of_once() -> None:
     run_virtual(main)
 
 
-def test_a_member_that_starts_again_and_again_is_no_twin() -> None:
+def test_a_member_that_restarts_repeatedly_is_not_reported_as_a_duplicate() -> None:
     async def main() -> None:
         net = network()
         two = SimMember(net, 2, [])

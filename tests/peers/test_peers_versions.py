@@ -1,4 +1,4 @@
-"""Members of several versions of the peer protocol, and what they say of themselves."""
+"""Members with different versions of the peer protocol, and the peer info that they exchange."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_two_members_agree_on_the_highest_version_that_both_speak(
     run_virtual(main)
 
 
-def test_members_say_their_versions_and_addresses_and_old_ones_nothing() -> None:
+def test_members_exchange_peer_info_except_in_version_2() -> None:
     async def main() -> None:
         net = network()
         new, other = SimMember(net, 1, [2, 3]), SimMember(net, 2, [1])
@@ -69,7 +69,7 @@ def test_members_say_their_versions_and_addresses_and_old_ones_nothing() -> None
 
 
 def test_a_member_of_version_2_sends_and_gets_the_frames_of_version_2() -> None:
-    """Its dialer takes exactly these, and nothing behind them."""
+    """Its dialer accepts exactly these frames, without extensions."""
 
     async def main() -> None:
         net = network()
@@ -96,7 +96,7 @@ def test_a_member_of_version_2_sends_and_gets_the_frames_of_version_2() -> None:
     run_virtual(main)
 
 
-def test_a_member_that_moved_is_found_where_it_says_it_is() -> None:
+def test_a_member_that_moved_is_dialed_at_its_advertised_url() -> None:
     async def main() -> None:
         net = network()
         stayed, moved = SimMember(net, 1, [2]), SimMember(net, 2, [1], at="elsewhere:2380")
@@ -111,7 +111,7 @@ def test_a_member_that_moved_is_found_where_it_says_it_is() -> None:
     run_virtual(main)
 
 
-def test_a_removed_member_is_told_so_if_it_can_understand() -> None:
+def test_a_removed_member_is_notified_if_its_version_supports_it() -> None:
     async def main() -> None:
         net = network()
         one, new = SimMember(net, 1, []), SimMember(net, 2, [1])
@@ -126,7 +126,7 @@ def test_a_removed_member_is_told_so_if_it_can_understand() -> None:
     run_virtual(main)
 
 
-def test_members_of_the_cluster_before_a_reset_are_told_that_they_are_removed() -> None:
+def test_members_of_the_cluster_before_a_reset_get_a_removal_notice() -> None:
     async def main() -> None:
         net = network()
         reset = SimMember(net, 1, [], cluster_id=0xC2, former_clusters=frozenset({0xC1}))
@@ -170,7 +170,7 @@ def test_more_urls_than_a_hello_holds_are_left_out() -> None:
         {"product": "9", "peer_urls": ["http://[", 5, "x"], "more": 1},
     ],
 )
-def test_words_that_are_not_understood_are_not_looked_at(words: object) -> None:
+def test_unknown_extensions_are_ignored(words: object) -> None:
     async def main() -> None:
         net = network()
         one, two = SimMember(net, 1, []), SimMember(net, 2, [])

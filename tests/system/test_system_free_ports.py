@@ -1,4 +1,4 @@
-"""What a server says that can not listen where it is told to."""
+"""The error message of a server that cannot listen on its configured address."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ELSEWHERE = "192.0.2.1"  # an address for documentation: no machine has it
         (PEER_URLS_SETTING, "correct --listen-peer-urls or, if --initial-cluster has it, --name"),
     ],
 )
-def test_an_address_of_another_machine_is_called_that(setting: str, remedy: str) -> None:
+def test_a_foreign_address_is_reported_as_not_on_this_machine(setting: str, remedy: str) -> None:
     with pytest.raises(StartRefused) as raised:
         asyncio.run(require_addresses_free([ListenAddress(ELSEWHERE, 2380, setting)]))
     said = f"cannot listen on {ELSEWHERE}:2380: this machine has no such address; {remedy}"

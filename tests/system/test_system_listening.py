@@ -1,4 +1,4 @@
-"""Which sockets a host and a port mean."""
+"""The sockets that are opened for a host and a port."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dqlite_py.system.listening import listen_at
 
 
 def listened_at(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> list[tuple[str, int]]:
-    """Listen at any port of a name that leads to ``addresses``; return where that was."""
+    """Listen at a name that resolves to ``addresses``; return the bound addresses."""
 
     async def resolved(*_: Any, **__: Any) -> list[Any]:
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (one, 0)) for one in addresses]

@@ -1,4 +1,4 @@
-"""Memory that nobody uses goes back to the system."""
+"""Freed memory is returned to the system."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ print(before - held, held - resident_mb())
 """
 
 
-def test_a_block_that_stays_does_not_keep_the_free_ones_below_it() -> None:
+def test_a_live_block_does_not_retain_the_free_ones_below_it() -> None:
     if platform.libc_ver()[0] != "glibc":
         requires(unavailable("glibc", "other C libraries return freed memory by themselves"))
     command = [sys.executable, "-c", BLOCKS]

@@ -58,7 +58,7 @@ def test_addresses_are_host_and_port(address: str, parsed: tuple[str, int]) -> N
 @pytest.mark.parametrize(
     "address", ["", "host", "host:", "host:x", "host:70000", "::1:2380", "h:٣"]
 )
-def test_what_is_no_address_is_named(address: str) -> None:
+def test_an_invalid_address_is_named_in_the_error(address: str) -> None:
     with pytest.raises(ValueError, match="address"):
         parse_address(address)
 
@@ -81,7 +81,7 @@ def test_an_address_in_use_or_unknown_refuses_to_start_in_one_line() -> None:
     run(main())
 
 
-def test_connecting_to_nobody_or_nowhere_is_a_connection_error() -> None:
+def test_a_closed_port_or_invalid_address_is_a_connection_error() -> None:
     async def main() -> None:
         for address in (free_address(), "nonsense", "two..dots:2380", f"{'a' * 64}.example:2380"):
             with pytest.raises(ConnectionError):
@@ -90,7 +90,7 @@ def test_connecting_to_nobody_or_nowhere_is_a_connection_error() -> None:
     run(main())
 
 
-def test_bytes_arrive_exactly_whatever_their_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_arrive_exactly_however_they_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "READ_BUFFER_BYTES", 1000)
 
     async def main() -> None:
@@ -110,7 +110,7 @@ def test_bytes_arrive_exactly_whatever_their_pieces(monkeypatch: pytest.MonkeyPa
     run(main())
 
 
-def test_pieces_are_passed_on_as_they_arrive_until_the_end() -> None:
+def test_chunks_are_passed_on_as_they_arrive_until_the_end() -> None:
     async def main() -> None:
         here, there, stop = await connected()
         here.write(b"hello, then more")
@@ -130,7 +130,7 @@ def test_pieces_are_passed_on_as_they_arrive_until_the_end() -> None:
     run(main())
 
 
-def test_what_the_taker_raises_ends_the_receiving() -> None:
+def test_an_exception_from_the_callback_ends_receive() -> None:
     async def main() -> None:
         here, there, stop = await connected()
         calls = 0

@@ -1,4 +1,4 @@
-"""A disk that takes long to make data durable is told of, with the file."""
+"""A slow sync is logged with the path of its file."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dqlite_py.system import disk
 
 
 @pytest.mark.parametrize(("slow_s", "told"), [(0.0, True), (60.0, False)])
-def test_slow_syncs_are_told_of(tmp_path: Path, monkeypatch, caplog, slow_s, told) -> None:
+def test_slow_syncs_are_logged(tmp_path: Path, monkeypatch, caplog, slow_s, told) -> None:
     monkeypatch.setattr(disk, "SLOW_SYNC_S", slow_s)
     path = str(tmp_path / "file")
     file = disk.OsDisk().open(path, create=True)
@@ -20,9 +20,7 @@ def test_slow_syncs_are_told_of(tmp_path: Path, monkeypatch, caplog, slow_s, tol
     assert [record.path for record in caplog.records] == [path, str(tmp_path)] * told
 
 
-def test_a_slow_sync_is_no_failure_where_the_file_has_no_name(
-    tmp_path: Path, monkeypatch, caplog
-) -> None:
+def test_a_slow_sync_succeeds_when_its_path_is_unknown(tmp_path: Path, monkeypatch, caplog) -> None:
     def no_proc(path: str) -> str:
         raise FileNotFoundError(path)
 

@@ -41,7 +41,7 @@ def test_jobs_run_in_order_on_one_named_thread_and_results_come_back() -> None:
     with_workers(test)
 
 
-def test_an_error_reaches_whoever_waits_and_the_thread_goes_on() -> None:
+def test_an_error_reaches_the_waiter_and_the_thread_continues() -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
         worker = workers.create_worker("writer")
 
@@ -71,7 +71,7 @@ def test_a_cancelled_future_neither_stops_its_job_nor_harms_the_next() -> None:
     with_workers(test)
 
 
-def test_notify_arrives_before_the_result_of_the_job_that_sent_it() -> None:
+def test_a_callback_arrives_before_the_result_of_the_job_that_scheduled_it() -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
         worker = workers.create_worker("writer")
         events: list[str] = []
@@ -136,7 +136,7 @@ def test_the_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     with_workers(test)
 
 
-def test_a_job_that_ends_after_its_loop_was_closed_is_dropped_in_silence() -> None:
+def test_a_job_that_ends_after_its_loop_was_closed_is_dropped_silently() -> None:
     go = threading.Event()
 
     async def main() -> ThreadWorkerFactory:
@@ -150,7 +150,7 @@ def test_a_job_that_ends_after_its_loop_was_closed_is_dropped_in_silence() -> No
     assert workers.join(5)
 
 
-def test_a_short_job_of_an_idle_worker_runs_on_the_spot() -> None:
+def test_a_short_job_of_an_idle_worker_runs_inline() -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
         worker = workers.create_worker("writer")
         where = lambda: threading.current_thread().name  # noqa: E731
@@ -166,7 +166,7 @@ def test_a_short_job_of_an_idle_worker_runs_on_the_spot() -> None:
     with_workers(test)
 
 
-def test_a_short_job_neither_overtakes_nor_meets_a_queued_one() -> None:
+def test_a_short_job_neither_overtakes_nor_overlaps_a_queued_one() -> None:
     async def test(workers: ThreadWorkerFactory) -> None:
         worker = workers.create_worker("writer")
         go = threading.Event()
@@ -177,7 +177,7 @@ def test_a_short_job_neither_overtakes_nor_meets_a_queued_one() -> None:
         go.set()
         await short
         assert order == ["slow", "short"]
-        # Its result is on its way to the loop: for the loop the job has not ended.
+        # Its result has not reached the loop yet, so the job still counts as pending.
         ended = threading.Event()
         late = worker.run(ended.set)
         assert ended.wait(20)

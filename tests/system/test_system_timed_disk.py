@@ -1,4 +1,4 @@
-"""The timed file system."""
+"""``TimedDisk`` reports the latency of syncs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from dqlite_py.system.disk import TimedDisk
 
 
-def test_only_syncs_below_the_directory_are_told(tmp_path: Path) -> None:
+def test_only_syncs_under_the_directory_are_reported(tmp_path: Path) -> None:
     seconds: list[float] = []
     disk = TimedDisk(f"{tmp_path}/raft", seconds.append)
     for directory in ("raft", "raft-not"):

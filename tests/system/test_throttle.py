@@ -34,7 +34,7 @@ def _unthrottled_afterwards() -> Iterator[None]:
     ("is_late", "has_priority_work", "share"),
     [(True, True, MIN_SHARE), (True, False, 1.0), (False, True, 1.0)],
 )
-def test_the_share_follows_lateness_and_recovers(
+def test_the_share_follows_loop_lag_and_recovers(
     is_late: bool, has_priority_work: bool, share: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -100,7 +100,7 @@ def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -
     assert sum(used_s.values()) / now_s == pytest.approx(0.1, rel=0.25)
 
 
-def test_a_cancelled_job_does_not_wait_for_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cancelled_job_does_not_wait_for_its_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time_slices, "SLOT_LEASE_S", 3600.0)
     monkeypatch.setattr(time_slices, "_MAX_POLL_S", 0.001)
     scheduler, holder, cancelled, later = (

@@ -18,7 +18,7 @@ from dqlite_py.system.time_slices import (
 
 
 class Model:
-    """The specification: a place goes to the tenant that has waited longest for its turn."""
+    """The specification: a slot goes to the tenant that has waited longest."""
 
     def __init__(self, places: int) -> None:
         self.places = places
@@ -58,7 +58,7 @@ class Model:
 @pytest.mark.parametrize(
     "seed", [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 300))]
 )
-def test_places_are_assigned_as_the_model_does(seed: int) -> None:
+def test_slots_are_assigned_as_in_the_model(seed: int) -> None:
     rng = random.Random(seed)
     places = rng.randint(1, 4)
     real, model, now_s = TenantRoundRobin(places), Model(places), 0.0
@@ -118,7 +118,7 @@ def test_threads_run_one_at_a_time_and_all_finish(monkeypatch: pytest.MonkeyPatc
     assert overlaps == [False] * 120
 
 
-def test_a_job_that_stops_reporting_loses_its_place() -> None:
+def test_a_job_that_stops_reporting_loses_its_slot() -> None:
     scheduler, stuck, other = (
         TimeSliceScheduler(long_slots=1, short_slots=1),
         SliceJob("a"),

@@ -1,4 +1,4 @@
-"""Which owners of certificates are let in."""
+"""The allowlist of certificate subjects."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_one_name_of_the_certificate_must_be_allowed(
     assert not SubjectAllowlist(hosts=("x",)).allows({})
 
 
-def test_handshakes_of_others_fail_on_either_side(tmp_path: Path) -> None:
+def test_handshakes_with_other_subjects_fail_on_either_side(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server, friend = authority.issue("server"), authority.issue("friend", hosts=["friend.example"])
     refusals = HandshakeMonitor("client")

@@ -1,4 +1,4 @@
-"""Contexts made of files: who is let in, and files that are renewed under a running server."""
+"""TLS contexts: which peers they accept, and reloading of files while the server runs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.kit.tls_servers import ask, echoing, subject
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]], None]:
-    """Both event loops ask the context in their own way."""
+    """Run each test on asyncio and on uvloop, which use the context differently."""
     if request.param == "asyncio":
         return asyncio.run
     return require_module("uvloop").run
@@ -50,7 +50,7 @@ def files(pair: Pair | None, ca: Authority | None, revoked: str = "") -> TlsFile
     )
 
 
-def test_both_sides_prove_who_they_are(run, ca: Authority) -> None:
+def test_both_sides_authenticate(run, ca: Authority) -> None:
     server = server_context(
         files(ca.issue("server"), ca), verify_clients=True, alpn=["h2", "http/1.1"]
     )
@@ -96,7 +96,7 @@ def test_a_client_without_a_good_certificate_is_refused(
         async with echoing(server) as port:
             with pytest.raises((ssl.SSLError, ConnectionError)):
                 await ask(port, client_context(files(pairs[who], ca)))
-            # The client is told why, too.
+            # The client learns the reason too.
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1", port, ssl=client_context(files(pairs[who], ca))
             )
@@ -105,7 +105,7 @@ def test_a_client_without_a_good_certificate_is_refused(
             assert alert.value.reason is not None
             assert "ALERT" in alert.value.reason
             writer.transport.abort()
-            # Others are served as before.
+            # Other clients are still served.
             await ask(port, client_context(files(ca.issue("good"), ca)))
 
     run(main())
@@ -155,7 +155,7 @@ def test_a_renewed_pair_is_used_by_the_next_connection(run, ca: Authority) -> No
     run(main())
 
 
-def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_told_once(
+def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_logged_once(
     run, ca: Authority, caplog
 ) -> None:
     pair = ca.issue("first")
@@ -183,7 +183,7 @@ def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_told_once(
     ]
 
 
-def test_a_new_authority_counts_at_once(run, ca: Authority, tmp_path: Path) -> None:
+def test_a_new_ca_takes_effect_at_once(run, ca: Authority, tmp_path: Path) -> None:
     server = server_context(files(ca.issue("server"), ca), verify_clients=True)
     other = Authority(tmp_path / "other", "other")
     stranger = client_context(files(other.issue("newcomer"), ca))
@@ -198,7 +198,7 @@ def test_a_new_authority_counts_at_once(run, ca: Authority, tmp_path: Path) -> N
     run(main())
 
 
-def test_nothing_is_resumed(run, ca: Authority) -> None:
+def test_sessions_are_not_resumed(run, ca: Authority) -> None:
     server = server_context(files(ca.issue("server"), ca), verify_clients=True)
     client = client_context(files(ca.issue("client"), ca))
 
@@ -210,7 +210,7 @@ def test_nothing_is_resumed(run, ca: Authority) -> None:
     run(main())
 
 
-def test_words_without_tls_are_refused_in_a_line(run, ca: Authority, caplog) -> None:
+def test_plaintext_is_rejected_with_one_log_line(run, ca: Authority, caplog) -> None:
     refusals = HandshakeMonitor("client", now_s=lambda: 0.0)
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
@@ -240,7 +240,7 @@ def test_words_without_tls_are_refused_in_a_line(run, ca: Authority, caplog) -> 
 
 
 async def closed(reader: asyncio.StreamReader) -> bool:
-    """Read to the end; return True however it comes."""
+    """Read until the connection ends, cleanly or not, and return True."""
     with suppress(ConnectionError):
         await reader.read()
     return True
@@ -259,9 +259,7 @@ async def closed(reader: asyncio.StreamReader) -> bool:
         (lambda pair, ca: ca.path.write_text("x"), "ca.crt holds no certificate: it is"),
     ],
 )
-def test_files_that_do_not_do_refuse_to_start_in_one_line(
-    ca: Authority, change: Any, line: str
-) -> None:
+def test_unusable_files_refuse_to_start_in_one_line(ca: Authority, change: Any, line: str) -> None:
     pair = ca.issue("server")
     change(pair, ca)
     with pytest.raises(StartRefused, match=line) as refused:
@@ -286,7 +284,7 @@ def test_a_policy_bounds_versions_and_ciphers(run, ca: Authority) -> None:
     run(main())
 
 
-def test_handshakes_under_way_are_bounded_and_give_their_room_back(run, ca: Authority) -> None:
+def test_concurrent_handshakes_are_limited_and_free_their_slots(run, ca: Authority) -> None:
     refusals = HandshakeMonitor("client", now_s=lambda: 0.0, handshakes_max=2)
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
     client = client_context(files(None, ca))
@@ -294,9 +292,9 @@ def test_handshakes_under_way_are_bounded_and_give_their_room_back(run, ca: Auth
     async def main() -> None:
         async with echoing(server) as port:
             for _ in range(5):
-                await ask(port, client)  # those that are over do not count
+                await ask(port, client)  # finished handshakes do not count
             silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
-            # Accepting takes its time: refused once both silent ones are in.
+            # Accepting takes time, so retry until both silent connections are counted.
             async with asyncio.timeout(10):
                 while True:
                     try:
@@ -317,7 +315,7 @@ def test_handshakes_under_way_are_bounded_and_give_their_room_back(run, ca: Auth
     assert refusals.failure_count >= 1
 
 
-def test_failed_handshakes_give_their_room_back_without_the_collector(run, ca: Authority) -> None:
+def test_failed_handshakes_free_their_slots_without_garbage_collection(run, ca: Authority) -> None:
     refusals = HandshakeMonitor("client", handshakes_max=2)
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
@@ -326,7 +324,7 @@ def test_failed_handshakes_give_their_room_back_without_the_collector(run, ca: A
             for words in (b"GET / HTTP/1.1\r\n\r\n", b"x" * 200) * 4:
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(words)
-                await reader.read(1)  # an alert, or the answer to HTTP
+                await reader.read(1)  # an alert, or the response to HTTP
                 writer.write(words)
                 assert await closed(reader)
                 writer.transport.abort()
@@ -340,7 +338,7 @@ def test_failed_handshakes_give_their_room_back_without_the_collector(run, ca: A
     assert refusals.failure_count == 8
 
 
-def test_slow_and_dropped_handshakes_make_room_for_others() -> None:
+def test_slow_and_dropped_handshakes_stop_counting_against_the_limit() -> None:
     now_s = 0.0
     refusals = HandshakeMonitor("client", now_s=lambda: now_s, handshakes_max=1)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -1,4 +1,4 @@
-"""Certificates that end: who is told, when, and which are made anew in time."""
+"""Certificate expiry: when warnings are logged, and which certificates are renewed in time."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def server(path: Path) -> list[WatchedTlsFile]:
     return [WatchedTlsFile("client", "server", str(path))]
 
 
-def test_a_certificate_is_told_of_once_a_day_in_its_last_month(ca: Authority, lines) -> None:
+def test_a_certificate_is_logged_once_a_day_in_its_last_month(ca: Authority, lines) -> None:
     pair = ca.issue("n1", days=31)
     now_s = time.time()
     dates = ExpiryMonitor(server(pair.certificate), lambda: now_s)
@@ -65,14 +65,14 @@ def test_a_certificate_is_told_of_once_a_day_in_its_last_month(ca: Authority, li
     ]
 
 
-def test_one_of_a_short_life_is_told_of_in_its_last_third(ca: Authority, lines) -> None:
+def test_a_short_lived_certificate_is_logged_in_its_last_third(ca: Authority, lines) -> None:
     for days, told in ((5, []), (1.5, ["n1.crt n1: it ends within two days"])):
         pair = ca.issue("n1", days=days, past_days=6 - days)
         ExpiryMonitor(server(pair.certificate)).log_problems()
         assert lines() == told
 
 
-def test_a_renewed_file_is_seen_and_a_missing_one_counts_as_it_was(ca: Authority, lines) -> None:
+def test_a_renewed_file_is_reread_and_a_missing_one_keeps_its_dates(ca: Authority, lines) -> None:
     pair = ca.issue("n1", days=5)
     dates = ExpiryMonitor(server(pair.certificate))
     (first,) = dates.validities()
@@ -87,7 +87,7 @@ def test_a_renewed_file_is_seen_and_a_missing_one_counts_as_it_was(ca: Authority
     assert lines() == []
 
 
-def test_a_wrong_clock_and_a_certificate_for_nobody_are_told(ca: Authority, lines) -> None:
+def test_a_wrong_clock_and_a_certificate_without_hosts_are_logged(ca: Authority, lines) -> None:
     pair, nobody = ca.issue("n1"), ca.issue("n2", [])
     past_s = time.time() - 400 * DAY_S
     ExpiryMonitor(server(pair.certificate), lambda: past_s).log_problems()
@@ -98,10 +98,10 @@ def test_a_wrong_clock_and_a_certificate_for_nobody_are_told(ca: Authority, line
     ]
 
 
-def test_of_authorities_with_one_name_the_last_to_end_counts(
+def test_of_cas_with_one_name_the_last_to_expire_counts(
     ca: Authority, tmp_path: Path, lines
 ) -> None:
-    """A renewed authority stays beside the one before until nobody needs that any more."""
+    """A renewed CA certificate stays next to the previous one while that is still needed."""
     now = now_utc()
     old, _ = make_key_pair(["a"], validity_years=1, now=now - timedelta(days=360))
     new, _ = make_key_pair(["a"], validity_years=1, now=now)
@@ -116,7 +116,7 @@ def test_of_authorities_with_one_name_the_last_to_end_counts(
     assert lines() == ["bundle.crt dqlite-py: it ends in 4 days"]
 
 
-def test_a_revocation_list_is_told_of_when_it_is_past_its_next_update(ca: Authority, lines) -> None:
+def test_a_revocation_list_is_logged_when_it_is_past_its_next_update(ca: Authority, lines) -> None:
     revoked = ca.revoke(days=1)
     dates = ExpiryMonitor([WatchedTlsFile("client", "revocations", str(revoked))])
     dates.log_problems()
@@ -126,9 +126,7 @@ def test_a_revocation_list_is_told_of_when_it_is_past_its_next_update(ca: Author
     assert lines() == ["revoked.crl ca: it is past its next update"]
 
 
-def test_a_start_tells_of_every_file_that_needs_attention(
-    ca: Authority, tmp_path: Path, lines
-) -> None:
+def test_a_start_logs_every_file_that_needs_attention(ca: Authority, tmp_path: Path, lines) -> None:
     flags = {"trusted-ca-file": ca.path, "peer-trusted-ca-file": ca.path}
     for prefix in ("", "peer-"):
         pair = ca.issue(f"{prefix}n1", days=3)
@@ -184,7 +182,7 @@ def test_own_certificates_are_renewed_while_the_server_runs(
     datadir.close()
 
 
-def test_a_renewal_that_fails_is_told_and_tried_again(
+def test_a_failed_renewal_is_logged_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog
 ) -> None:
     monkeypatch.setattr(expiry, "CHECK_INTERVAL_S", 0.0)
@@ -216,5 +214,5 @@ def test_a_renewal_that_fails_is_told_and_tried_again(
     assert "No space left" in caplog.records[0].reason
 
 
-def test_a_server_without_certificates_has_nothing_to_keep() -> None:
+def test_a_server_without_certificates_has_nothing_to_renew() -> None:
     asyncio.run(expiry.CertificateRenewer(ExpiryMonitor([]), [], bytes, lambda _: None).run())

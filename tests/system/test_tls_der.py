@@ -1,4 +1,4 @@
-"""What is read of certificates and revocation lists, beside what cryptography reads."""
+"""The DER reader for certificates and revocation lists, compared with the cryptography package."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ def ca(tmp_path: Path) -> Authority:
     return Authority(tmp_path)
 
 
-@pytest.mark.filterwarnings("ignore:Parsed a serial number")  # one of 1999 has a negative one
-def test_certificates_of_all_the_world_are_read_as_by_others() -> None:
+# A certificate from 1999 has a negative one.
+@pytest.mark.filterwarnings("ignore:Parsed a serial number")
+def test_public_ca_certificates_are_read_as_by_cryptography() -> None:
     found = x509.load_pem_x509_certificates(system_ca_bundle())
     assert len(found) > 10
     for one in found:
@@ -46,7 +47,7 @@ def test_alternative_names_are_seen(ca: Authority) -> None:
         assert der.read_certificate(raw).has_alternative_names is bool(hosts)
 
 
-def test_revocation_lists_are_read_as_by_others(ca: Authority) -> None:
+def test_revocation_lists_are_read_as_by_cryptography(ca: Authority) -> None:
     for count in (0, 3):
         pairs = [ca.issue(f"client{number}") for number in range(count)]
         raw = ca.revoke(*pairs, encoding=Encoding.DER).read_bytes()

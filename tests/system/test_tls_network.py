@@ -126,10 +126,10 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
         first.set_peers({2: [f"https://127.0.0.1:{two}"]})
         second.set_peers({1: [f"https://127.0.0.1:{one}"]})
         async with running(first, second):
-            # Nor does the first trust the second's own port.
+            # Nor does the first member trust the second's listener.
             untrusted = "certificate is not accepted"
             await until(lambda: any(untrusted in why for _, why in heard_first.disconnected))
-            # The alert tells the second why.
+            # The TLS alert gives the second member the reason.
             alert = "does not trust this certificate's authority"
             await until(lambda: any(alert in why for _, why in heard_second.disconnected))
             await until(lambda: told)
@@ -141,7 +141,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
     assert any("certificate is not accepted" in one for one in told)
 
 
-def test_tls_and_none_do_not_mix(run, ca: Authority) -> None:
+def test_tls_and_plaintext_members_cannot_connect(run, ca: Authority) -> None:
     refusals = HandshakeMonitor("peer")
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Certificates, keys and authorities as people save them."""
+"""Certificates, keys and CA bundles in the formats in which users save them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def der(content: bytes) -> bytes:
 
 
 def old_form(content: bytes) -> bytes:
-    """As `openssl` wrote it before: keys with their parameters, certificates with their uses."""
+    """Return the older `openssl` format: keys with parameters, certificates with trust settings."""
     if b"PRIVATE KEY" in content:
         key = serialization.load_pem_private_key(content, None)
         parameters = (
@@ -102,7 +102,7 @@ def test_every_form_is_read_the_same(ca: Authority, saved: Saved) -> None:
     for path in (server.certificate, server.key, client.certificate, client.key, ca.path):
         path.write_bytes(saved(path.read_bytes()))
     assert speaks(files(server, ca), files(client, ca)) == "server"
-    # Libraries that read PEM alone get it, with the same certificates in it.
+    # Libraries that read only standard PEM get that, with the same certificates.
     authorities, key, certificate = read_pem(files(client, ca))
     assert authorities is not None
     assert certificate is not None
@@ -114,7 +114,7 @@ def test_every_form_is_read_the_same(ca: Authority, saved: Saved) -> None:
     authorities.decode("ascii")
 
 
-def test_a_file_of_several_is_read_whole_and_in_any_order(ca: Authority) -> None:
+def test_a_file_with_several_blocks_is_read_in_any_order(ca: Authority) -> None:
     between = ca.delegate("between")
     server, client = between.issue("server"), ca.issue("client")
     owner, issuer, root = (
@@ -129,7 +129,7 @@ def test_a_file_of_several_is_read_whole_and_in_any_order(ca: Authority) -> None
     assert speaks(files(both, ca), files(client, ca)) == "server"
 
 
-def test_a_key_beside_the_authority_is_told_nobody(ca: Authority, tmp_path: Path) -> None:
+def test_a_key_in_the_ca_file_is_not_published(ca: Authority, tmp_path: Path) -> None:
     server = ca.issue("server")
     bundle = ca.path.read_bytes()
     assert find_ca_bundle(files(server, ca)) == bundle
@@ -183,7 +183,7 @@ def archive(pair: Pair) -> bytes:
         ),
     ],
 )
-def test_what_can_not_be_read_is_refused_with_file_and_cause(
+def test_an_unreadable_file_is_refused_with_its_name_and_cause(
     ca: Authority, change: Callable[[Pair], object], line: str
 ) -> None:
     pair = ca.issue("server")
@@ -215,7 +215,7 @@ def test_an_encrypted_key_of_old_form_is_refused_too(ca: Authority) -> None:
         server_context(files(pair, ca), verify_clients=False)
 
 
-def test_a_file_of_authorities_trusts_whom_it_names_whoever_signed_them(ca: Authority) -> None:
+def test_every_certificate_in_the_ca_file_is_a_trust_anchor(ca: Authority) -> None:
     between = ca.delegate("between")
     server, client = ca.issue("server"), between.issue("client")
     assert speaks(files(server, between), files(client, ca)) == "server"

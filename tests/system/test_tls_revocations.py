@@ -1,4 +1,4 @@
-"""Whom a revocation list shuts out, and that it shuts out nobody else."""
+"""Revocation lists reject exactly the certificates that they name."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def admitted(server: ReloadingTlsContext, ca: Authority, *shown: Pair) -> list[b
 
 @pytest.mark.parametrize("days", [10, -1], ids=["current", "past its next update"])
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
-def test_who_is_in_the_list_is_refused_whatever_its_form_and_date(
+def test_a_listed_certificate_is_refused_whatever_the_lists_format_and_date(
     ca: Authority, days: float, encoding: Encoding
 ) -> None:
     good, bad = ca.issue("good"), ca.issue("bad")
@@ -81,7 +81,7 @@ def test_clients_of_an_authority_without_a_list_are_let_in(ca: Authority, tmp_pa
     assert admitted(serving(ca, lists, both), ca, *shown) == [True, False, True, False]
 
 
-def test_a_revoked_authority_between_shuts_out_whom_it_signed(ca: Authority) -> None:
+def test_a_revoked_intermediate_ca_rejects_its_certificates(ca: Authority) -> None:
     between = ca.delegate("between")
     client = between.issue("client")
     client.certificate.write_bytes(client.certificate.read_bytes() + between.path.read_bytes())
@@ -123,7 +123,7 @@ def test_the_reason_is_logged(ca: Authority, caplog) -> None:
     assert [one.reason for one in caplog.records if hasattr(one, "reason")] == [REVOKED_MESSAGE]
 
 
-def test_a_list_that_can_not_be_read_refuses_the_start(ca: Authority, tmp_path: Path) -> None:
+def test_an_unreadable_list_refuses_the_start(ca: Authority, tmp_path: Path) -> None:
     for path, line in (
         (tmp_path / "none", "none: No such file"),
         (tmp_path, "Is a directory"),

@@ -1,4 +1,4 @@
-"""From settings to what a server speaks, and to the token that others join with."""
+"""How TLS settings become a server's contexts, and the CA pin in its join token."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kit.pki import Authority, Pair
 from tests.kit.ports import free_ports
 from tests.kit.tls_servers import ask, echoing, subject
 
-PORTS = free_ports()  # to found a cluster is refused where they are taken
+PORTS = free_ports()  # bootstrap fails if its ports are in use
 CLIENT_URL = f"https://127.0.0.1:{next(PORTS)}"
 PEER_URL = f"https://127.0.0.1:{next(PORTS)}"
 
@@ -56,7 +56,7 @@ def given_pair(ca: Authority, prefix: str = "", name: str = "server") -> dict[st
     return {f"{prefix}cert_file": str(pair.certificate), f"{prefix}key_file": str(pair.key)}
 
 
-def test_nothing_asked_for_is_nothing_made(datadir: DataDir) -> None:
+def test_no_tls_settings_create_no_contexts(datadir: DataDir) -> None:
     security = secured(datadir)
     assert (security.client_context, security.client_ca, security.peer_tls) == (None, None, None)
     assert not Path(datadir.pki_path).exists()
@@ -124,7 +124,7 @@ def test_own_certificates_serve_clients_and_peers(datadir: DataDir) -> None:
         async with echoing(security.client_context) as port:
             await ask(port, client_context(TlsFiles(ca_bundle=str(bundle))))
         async with echoing(security.peer_tls.server_context) as port:
-            # Another member's certificate vouches for itself alone, so nobody looks at it.
+            # Another member's certificate is self-signed, so it is not verified.
             await ask(port, security.peer_tls.client_context, "127.0.0.2")
 
     asyncio.run(main())
@@ -164,7 +164,7 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
     assert names == ["shown"]
 
 
-def test_failed_handshakes_are_told_with_their_port(datadir: DataDir, ca: Authority) -> None:
+def test_failed_handshakes_are_logged_with_their_port(datadir: DataDir, ca: Authority) -> None:
     told: list[str] = []
     settings = config(datadir.path, **given_pair(ca), listen_client_urls=CLIENT_URL)
     security = load_server_tls(settings, datadir, OsDisk(), told.append)
@@ -187,7 +187,7 @@ def test_settings_without_effect_are_logged(datadir: DataDir, ca: Authority, cap
     assert any(reason.startswith("http://localhost:2379: ") for reason in reasons)
 
 
-def test_a_missing_file_refuses_to_start_and_lets_the_directory_go(
+def test_a_missing_file_refuses_to_start_and_releases_the_directory(
     tmp_path: Path, ca: Authority
 ) -> None:
     flags = {**given_pair(ca), "listen_client_urls": CLIENT_URL}

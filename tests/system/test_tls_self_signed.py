@@ -1,4 +1,4 @@
-"""Pairs that a server makes for itself."""
+"""Self-signed key pairs that a server creates for itself."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def ensure(folder: Path, hosts: list[str] = HOSTS, days: float = 0.0) -> tuple[s
     return ensure_key_pair(str(folder), "client", hosts, validity_years=1, now=now)
 
 
-def test_a_pair_serves_its_hosts_and_vouches_for_itself(tmp_path: Path) -> None:
+def test_a_pair_covers_its_hosts_and_is_self_signed(tmp_path: Path) -> None:
     certificate, key = ensure(tmp_path / "pki")
     server = server_context(TlsFiles(certificate, key), verify_clients=False)
     client = client_context(TlsFiles(ca_bundle=certificate))
@@ -31,7 +31,7 @@ def test_a_pair_serves_its_hosts_and_vouches_for_itself(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_keys_are_the_owners_alone(tmp_path: Path) -> None:
+def test_only_the_owner_can_read_a_key(tmp_path: Path) -> None:
     folder = tmp_path / "pki"
     for path in ensure(folder):
         assert Path(path).stat().st_mode & 0o777 == 0o600
@@ -66,7 +66,7 @@ def test_a_clock_that_is_not_set_yet_changes_no_pair(tmp_path: Path) -> None:
     first = path.read_bytes()
     ensure(tmp_path, days=unset_days)
     assert path.read_bytes() == first
-    # One that was made then is over once the clock is right.
+    # A pair created at that time has expired once the clock is set.
     path.unlink()
     ensure(tmp_path, days=unset_days)
     second = path.read_bytes()
