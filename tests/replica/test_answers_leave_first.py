@@ -27,7 +27,7 @@ TURNS = 3  # the answer leaves at the end of this one, or of the next two if a t
 class Core:
     """A core that has committed an entry; ``unwritten`` others are not on the disk yet."""
 
-    role, term, commit, commit_untold = Role.LEADER, 1, 1, False
+    role, term, commit, has_unsent_commit = Role.LEADER, 1, 1, False
     configuration = SimpleNamespace(voters=SimpleNamespace(ids=(1,)))
 
     def __init__(self, unwritten: int, *writes: Message) -> None:
@@ -70,8 +70,8 @@ def test_outputs_of_the_core_wait_for_answers_unless_the_log_is_to_be_written(
         around: Any = SimpleNamespace(
             fail=pytest.fail,
             flush=lambda: None,
-            check=lambda: None,
-            committed=lambda _term, _index: bool(given and given.pop()),
+            check_role=lambda: None,
+            apply_own_proposals=lambda _term, _index: bool(given and given.pop()),
         )
         driver = drive(core, around)
         driver.step(Message(MessageKind.APP_RESP))  # the last acknowledgement that was needed
@@ -101,8 +101,8 @@ def test_entries_that_waited_for_a_write_are_written_as_soon_as_it_has_ended() -
         around: Any = SimpleNamespace(
             fail=pytest.fail,
             flush=lambda: None,
-            check=lambda: None,
-            committed=lambda _term, _index: len(writes) == 1 and writes[0].done(),
+            check_role=lambda: None,
+            apply_own_proposals=lambda _term, _index: len(writes) == 1 and writes[0].done(),
         )
         driver = drive(Core(0, first, second), around, SimpleNamespace(run=run))
         driver.step(Message(MessageKind.APP_RESP))

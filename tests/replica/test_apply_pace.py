@@ -99,9 +99,9 @@ class Core:
         self.log = SimpleNamespace(last=last_index, committed=0, applied=0)
         self._ready = list(ready)
 
-    term, commit_untold = 1, False
+    term, has_unsent_commit = 1, False
 
-    def commit_news(self) -> list[Message]:
+    def take_commit_notices(self) -> list[Message]:
         return []
 
     def has_ready(self) -> bool:
@@ -134,7 +134,7 @@ def test_who_waits_for_company(role: Role, kind: EntryKind, last_index: int, wai
         applied: list[Message] = []
         limits = ReplicaLimits()
         around: Any = SimpleNamespace(
-            fail=pytest.fail, flush=lambda: None, check=lambda: None, submit=applied.append
+            fail=pytest.fail, flush=lambda: None, check_role=lambda: None, submit=applied.append
         )
         driver = RaftDriver(partial_env(limits=limits, tasks=around), core, storage)
         driver.connect(*[around] * 6)

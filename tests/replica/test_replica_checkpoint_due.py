@@ -15,11 +15,11 @@ MIB = 1 << 20
 
 def test_what_came_during_a_checkpoint_counts_once_the_saved_pages_are_freed() -> None:
     """Else a compaction waits for a checkpoint, and that for the compaction."""
-    database = SimpleNamespace(saved_bytes=18 * MIB)
+    database = SimpleNamespace(checkpointed_wal_bytes=18 * MIB)
     databases = SimpleNamespace(wal_bytes=37 * MIB, hosted=[SimpleNamespace(db=database)])
     others: Any = SimpleNamespace(index=0)
     checkpointer = Checkpointer(partial_env(), cast(Any, databases), others, others, others)
-    checkpointer._held_bytes = database.saved_bytes  # as a complete checkpoint leaves it
-    database.saved_bytes, databases.wal_bytes = 0, LIMITS.max_maintenance_wal_bytes
+    checkpointer._held_bytes = database.checkpointed_wal_bytes  # as a complete checkpoint leaves it
+    database.checkpointed_wal_bytes, databases.wal_bytes = 0, LIMITS.max_maintenance_wal_bytes
     checkpointer.request_if_due()
     assert checkpointer._requested.is_set()

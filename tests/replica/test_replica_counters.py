@@ -58,20 +58,20 @@ def test_entries_that_take_long_to_apply_are_counted_and_told() -> None:
             told.append((event, fields))
 
         around: Any = SimpleNamespace(
-            conf_change=lambda _entry: None,
+            apply_conf_change=lambda _entry: None,
             make_commit_durable=slowly,
-            check_replayed=nothing,
-            replayed=False,
-            stamper=SimpleNamespace(committed=lambda _entries: None),
-            check=lambda: None,
-            kick=lambda: None,
-            room=asyncio.Event(),
+            finish_replay_if_done=nothing,
+            has_replayed=False,
+            stamper=SimpleNamespace(observe_committed=lambda _entries: None),
+            check_role=lambda: None,
+            schedule_outputs=lambda: None,
+            wal_capacity=asyncio.Event(),
             lacks_space=False,
             role=Role.LEADER,
         )
         clock, limits = SimClock(asyncio.get_running_loop()), ReplicaLimits(slow_apply_s=0.2)
         env = partial_env(
-            applied=applied, clock=clock, counters=counters, limits=limits, warn=report
+            applied=applied, clock=clock, counters=counters, limits=limits, log_warning=report
         )
         applier = EntryApplier(env, around, around, around, around)
         applier.connect(around, around, around)
@@ -102,10 +102,10 @@ def test_a_snapshot_is_shown_as_being_installed_until_it_is() -> None:
 
         installer = SnapshotInstaller(
             partial_env(applied=AppliedIndex(1), counters=counters),
-            SimpleNamespace(take=take),  # type: ignore[arg-type]
+            SimpleNamespace(take_for_install=take),  # type: ignore[arg-type]
             SimpleNamespace(),  # type: ignore[arg-type]
             SimpleNamespace(lock=lock),  # type: ignore[arg-type]
-            SimpleNamespace(idle=done),  # type: ignore[arg-type]
+            SimpleNamespace(wait_idle=done),  # type: ignore[arg-type]
             SimpleNamespace(),  # type: ignore[arg-type]
             SimpleNamespace(),  # type: ignore[arg-type]
         )

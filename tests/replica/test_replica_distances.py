@@ -41,10 +41,10 @@ class Around:
         for member_id, measured in trips_s.items():
             self.counters.peers[member_id].last_round_trips_s.extend(measured)
 
-    def peers(self) -> frozenset[int]:
+    def peer_ids(self) -> frozenset[int]:
         return self._ids
 
-    def connected(self) -> frozenset[int]:
+    def connected_peers(self) -> frozenset[int]:
         return self._ids - self.away
 
 
@@ -65,8 +65,8 @@ def distances(
     def warn(_event: str, facts: dict[str, Any]) -> None:
         told.append((facts["peer"], facts["remedy"]))
 
-    core = Cluster((1, *around.peers()), check_quorum=True)[1]
-    env = partial_env(limits=limits, clock=LeapingClock(), warn=warn)
+    core = Cluster((1, *around.peer_ids()), check_quorum=True)[1]
+    env = partial_env(limits=limits, clock=LeapingClock(), log_warning=warn)
     return PeerLatencyMonitor(env, core, cast(Any, around)), core
 
 

@@ -172,10 +172,10 @@ class Core:
 
 def membership(core: Core, there: Catalog, reachable: Callable[[int], bool]) -> MembershipChanger:
     around: Any = SimpleNamespace(
-        serving=True,
-        kick=lambda: None,
+        is_serving=True,
+        schedule_outputs=lambda: None,
         latest=SimpleNamespace(catalog=there),
-        connected=lambda: {each.id for each in there.members if reachable(each.id)},
+        connected_peers=lambda: {each.id for each in there.members if reachable(each.id)},
     )
     raw: Any = core
     env = partial_env(history=around, clock=around, random=Random(1))

@@ -58,19 +58,23 @@ class World:
         self.failures: list[BaseException] = []
         self.now_s = 0.0
         self.room: bool | Exception = True
-        self.database = SimpleNamespace(execute_batch=self.execute, wal_bytes=0, saved_bytes=0)
+        self.database = SimpleNamespace(
+            execute_batch=self.execute, wal_bytes=0, checkpointed_wal_bytes=0
+        )
         hosted: Any = SimpleNamespace(
-            speculation=deque(), rolling_back=False, newest_frames=0, batch_number=0,
-            db=self.database, unfinished=None, damage=FileDamage(), last_note=b"",
-            writer=self.writer, record=SimpleNamespace(creation_index=1), finished=lambda _: None,
+            speculation=deque(), is_rolling_back=False, visible_write_index=0, batch_number=0,
+            db=self.database, partial_indexes=None, damage=FileDamage(), last_metadata=b"",
+            writer=self.writer, record=SimpleNamespace(creation_index=1),
+            finish_batches_up_to=lambda _: None,
         )  # fmt: skip
-        machine = SimpleNamespace(mark=None, restore=None, open=lambda _, newest: None,
-                                  refuses_first=True, remembers=True, placed=None,
-                                  intent=None, is_quick=lambda command: False,
-                                  execute=lambda session, command: command)  # fmt: skip
-        hosted.machine = machine
+        hosted.machine = SimpleNamespace(
+            save_counters=None, restore_counters=None, open=lambda _, newest: None,
+            validates_before_writing=True, has_derived_state=True, on_results=None,
+            write_intent=None, can_run_inline=lambda command: False,
+            execute=lambda session, command: command,
+        )  # fmt: skip
         around: Any = SimpleNamespace(
-            now_s=lambda: self.now_s, take_outputs=lambda: None, join=lambda done: done(None),
+            now_s=lambda: self.now_s, process_outputs=lambda: None, join=lambda done: done(None),
             is_set=self.has_room, fail=self.failures.append,
         )  # fmt: skip
         self.pipeline = WritePipeline(
@@ -198,7 +202,7 @@ def test_steps_wait_for_a_checkpoint_that_has_much_to_write_and_others_do_not() 
         assert await world.pipeline.submit("a", 1) == "a"
         await asyncio.sleep(1)
         assert not step.done()
-        world.database.saved_bytes = 1  # all that is left may be kept by readers
+        world.database.checkpointed_wal_bytes = 1  # all that is left may be kept by readers
         world.pipeline.run_next_batch()
         async with asyncio.timeout(1):
             assert await step == "step"

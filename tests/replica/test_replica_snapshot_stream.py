@@ -59,12 +59,12 @@ HEAD = SnapshotHeader(
 
 def stream() -> list[tuple[str, bytes]]:
     """Return the calls of one snapshot, in order."""
-    calls = [("begin", encode_header(HEAD, with_metadata=True))]
+    calls = [("serve_begin", encode_header(HEAD, with_metadata=True))]
     for number, image in enumerate(IMAGES.values()):
         for at in range(0, len(image), CHUNK_BYTES):
             chunk = SnapshotChunk(70, 4, number, at, image[at : at + CHUNK_BYTES])
-            calls.append(("chunk", encode_chunk(chunk)))
-    return [*calls, ("finish", encode_int_pair(70, 4))]
+            calls.append(("serve_chunk", encode_chunk(chunk)))
+    return [*calls, ("serve_finish", encode_int_pair(70, 4))]
 
 
 class InlineWorker:
@@ -76,17 +76,17 @@ def new_sink(disk: SimulatedDisk) -> SnapshotReceiver:
     paths = DataDir.open(disk, "/d")
     databases: Any = SimpleNamespace(
         generation=1,
-        directory=paths.generation_path,
+        generation_directory=paths.generation_path,
         file_path=lambda generation, record: paths.database_path(generation, record.name),
-        base_path=lambda generation, record: paths.base_index_path(generation, record.name),
-        sums_file=lambda generation, record: ChecksumFile(
+        base_file_path=lambda generation, record: paths.base_index_path(generation, record.name),
+        checksum_file=lambda generation, record: ChecksumFile(
             disk, paths.checksums_path(generation, record.name)
         ),
     )
     worker: Any = InlineWorker()
     clock: Any = SimpleNamespace(now_s=lambda: 0.0)
     return SnapshotReceiver(
-        partial_env(disk=disk, file_disk=disk, files=worker, clock=clock), databases
+        partial_env(disk=disk, file_disk=disk, file_worker=worker, clock=clock), databases
     )
 
 
@@ -117,9 +117,9 @@ def test_members_of_older_versions_get_a_head_without_notes() -> None:
 def test_a_message_with_any_bit_changed_is_refused(damaged: int) -> None:
     method, payload = stream()[damaged]
     decode: Callable[[bytes], object] = {
-        "begin": decode_header,
-        "chunk": decode_chunk,
-        "finish": decode_int_pair,
+        "serve_begin": decode_header,
+        "serve_chunk": decode_chunk,
+        "serve_finish": decode_int_pair,
     }[method]
     for offset in range(len(payload)):
         for bit in range(8):
@@ -152,7 +152,7 @@ def test_an_image_that_differs_from_its_digest_is_refused_and_forgotten() -> Non
     image = bytearray(IMAGES["etcd"])
     image[200] ^= 1  # as a disk would that changed the staged copy
     calls = stream()
-    calls[2] = ("chunk", encode_chunk(SnapshotChunk(70, 4, 0, 128, bytes(image[128:256]))))
+    calls[2] = ("serve_chunk", encode_chunk(SnapshotChunk(70, 4, 0, 128, bytes(image[128:256]))))
     sink = new_sink(SimulatedDisk(Random(0)))
 
     async def play() -> None:
@@ -177,7 +177,7 @@ def test_a_missing_chunk_is_refused(left_out: int) -> None:
 def test_a_chunk_behind_the_last_file_is_refused() -> None:
     extra = SnapshotChunk(70, 4, len(IMAGES), 0, b"more")
     with pytest.raises(PeerFailed, match="out of order"):
-        receive([*stream()[:-1], ("chunk", encode_chunk(extra))])
+        receive([*stream()[:-1], ("serve_chunk", encode_chunk(extra))])
 
 
 def test_a_newer_snapshot_is_refused_before_anything_is_written() -> None:

@@ -17,8 +17,8 @@ from tests.kit.loop import SimClock, run_virtual
 class Told:
     """Stands for the driver, and notes when it is told what."""
 
-    heartbeat_comes: Callable[[], None] | None = None
-    leads = False
+    on_heartbeat: Callable[[], None] | None = None
+    is_leader = False
 
     def __init__(self) -> None:
         self.ticks_s: list[float] = []
@@ -27,7 +27,7 @@ class Told:
     def tick(self) -> None:
         self.ticks_s.append(round(asyncio.get_running_loop().time(), 3))
 
-    def take_outputs(self) -> None:
+    def process_outputs(self) -> None:
         self.looks += 1
 
 
@@ -40,9 +40,9 @@ def test_a_tick_comes_with_the_heartbeat_and_without_one_when_it_is_due() -> Non
         await asyncio.sleep(0.08)
         began_s = round(asyncio.get_running_loop().time(), 3)
         for _ in range(5):
-            assert driver.heartbeat_comes is not None
-            driver.heartbeat_comes()
-            driver.heartbeat_comes()  # another, for a read: no time has passed
+            assert driver.on_heartbeat is not None
+            driver.on_heartbeat()
+            driver.on_heartbeat()  # another, for a read: no time has passed
             await asyncio.sleep(0.1)
         assert driver.ticks_s == pytest.approx([began_s + 0.1 * number for number in range(5)])
         assert driver.looks == 0  # the process was not woken for any of them
@@ -66,7 +66,7 @@ def test_a_leader_ticks_when_all_else_is_done() -> None:
         began_s = asyncio.get_running_loop().time() // 1
         running = asyncio.ensure_future(ticks.run())
         await asyncio.sleep(0.15)
-        driver.leads = True
+        driver.is_leader = True
         await asyncio.sleep(0.3)
         wanted = [began_s + at_s for at_s in (0.14, 0.24, 0.3, 0.4)]
         assert driver.ticks_s == pytest.approx(wanted)

@@ -71,7 +71,7 @@ def test_why_a_member_waits_though_it_reaches_the_others(
     around: Any = SimpleNamespace(
         leader_id=leader_id,
         latest=SimpleNamespace(catalog=Catalog(1, members)),
-        connected=lambda: frozenset((2,)),
+        connected_peers=lambda: frozenset((2,)),
         inbound_members=lambda: frozenset(inbound),
     )
     wait = PeerView(

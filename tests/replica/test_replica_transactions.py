@@ -152,7 +152,7 @@ def test_it_is_lost_with_the_leadership(tmp_path: Path) -> None:
         cluster.network.heal()
         await assert_identical(cluster)
         assert await rows(old, "app") == ["kept"]
-        transaction = await new.replica.databases.pin_committed("app", LIMIT_S)
+        transaction = await new.replica.databases.begin_transaction("app", LIMIT_S)
         await run(transaction, "INSERT INTO t(b) VALUES('open')")
         await new.replica.transfer_leadership(old.number)
         with pytest.raises(TransactionEnded):

@@ -283,7 +283,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
         await course.run()
         did.update(course.did)
 
-    small: dict[str, Any] = {"MEMORY_BYTES": 8 << 10, "PIECE_BYTES": 8 << 10}
+    small: dict[str, Any] = {"MAX_BUFFER_BYTES": 8 << 10, "MAX_CHUNK_BYTES": 8 << 10}
     with (
         patch.multiple("dqlite_py.sql.result_stream", **small),  # query results wait in a file
         patch("dqlite_py.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many parts

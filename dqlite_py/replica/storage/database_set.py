@@ -304,7 +304,7 @@ class DatabaseSet:
                     checksums,
                 )
                 if checksum_file.is_durable and checksums.checksums == stored:
-                    checksums.unsaved_pages.clear()  # so that a start on a full disk keeps the checksums
+                    checksums.unsaved_pages.clear()  # a full disk must not lose the checksums
                 self._store_checksums(record, base, checksums, checksum_file)
             return checksums
 

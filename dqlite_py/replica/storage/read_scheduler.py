@@ -216,8 +216,8 @@ class ReadScheduler:
         """Run ``job`` on a reader thread when its connection is scheduled, and return its result.
 
         A job that is cancelled while waiting never starts. Cancelling a running job sets its
-        ``Stop``, which ends the query. Raises TooManyRequests if too many reads are waiting, or
-        ReadInterrupted if the scheduler is closed first.
+        ``ReadCancellation``, which ends the query. Raises TooManyRequests if too many reads are
+        waiting, or ReadInterrupted if the scheduler is closed first.
         """
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         user = self._user()

@@ -26,8 +26,8 @@ _RESERVE: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("reserve_bytes")
 class WriteBudget:
     """Enforces the quota and the free-space floors for one database's writes on the leader.
 
-    It implements ``sqlite.batch.Budget``. ``begin`` and ``spend`` run on the database's writer
-    thread, and the other methods on the event loop.
+    It implements ``sqlite.batch.TransactionBudget``. Methods marked (writer) run on the database's
+    writer thread, and the others on the event loop.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class WriteBudget:
     def spend_space(
         self, written_bytes: int, size_bytes: int, *, deletes: bool = False
     ) -> StatementError | None:
-        """(writer) Like ``spend``, but check only the free space and not the quota."""
+        """(writer) Like ``check_usage``, but check only the free space and not the quota."""
         # Rolling back a savepoint does not shrink the overflow file.
         written_bytes = max(written_bytes, self.cost.witness_bytes)
         growth_bytes = max(0, size_bytes - self._start_bytes)
