@@ -42,7 +42,7 @@ LARGE_BYTES = 10 * 4096
 def database(folder: Path, name: str, *, small_cache: bool = False) -> Database:
     overflow = WalOverflow(OsDisk(), f"{folder}/{name}-overflow")
     cache = {"writer_cache_kib": 40} if small_cache else {}
-    return create(folder, name, overflow=overflow, large_bytes=LARGE_BYTES, **cache)
+    return create(folder, name, overflow=overflow, large_commit_bytes=LARGE_BYTES, **cache)
 
 
 def parts_of(found: FrameBatch | LargeCommit | None, pages: int) -> list[FrameBatch]:
@@ -126,7 +126,7 @@ def test_under_constant_load_overflow_space_is_freed(
         tmp_path,
         "leader",
         overflow=WalOverflow(disk, str(tmp_path / "overflow")),
-        large_bytes=LARGE_BYTES,
+        large_commit_bytes=LARGE_BYTES,
     )
     leader.set_committed(execute(leader, MAKE).position)
     for _ in range(8):  # 1.2 MB each
@@ -200,7 +200,7 @@ class FailingDisk(OsDisk):
 
 def test_a_full_disk_refuses_a_local_transaction_but_not_a_committed_one(tmp_path: Path) -> None:
     overflow = WalOverflow(FailingDisk(), f"{tmp_path}/overflow")
-    full = create(tmp_path, "full", overflow=overflow, large_bytes=LARGE_BYTES)
+    full = create(tmp_path, "full", overflow=overflow, large_commit_bytes=LARGE_BYTES)
     leader = database(tmp_path, "leader")
     for each in (full, leader):
         each.set_committed(execute(each, MAKE).position)
@@ -222,7 +222,7 @@ def test_a_full_disk_refuses_a_local_transaction_but_not_a_committed_one(tmp_pat
 
 def test_a_disk_error_is_not_treated_as_a_full_disk(tmp_path: Path) -> None:
     overflow = WalOverflow(FailingDisk(errno.EIO), f"{tmp_path}/overflow")
-    leader = create(tmp_path, "leader", overflow=overflow, large_bytes=LARGE_BYTES)
+    leader = create(tmp_path, "leader", overflow=overflow, large_commit_bytes=LARGE_BYTES)
     leader.set_committed(execute(leader, MAKE).position)
     with pytest.raises(DiskFailed, match="Input/output error"):
         execute(leader, FILL)

@@ -50,7 +50,8 @@ _TRIM: Final = f"""DELETE FROM {_LOG} WHERE position <
     (SELECT position FROM {_LOG} WHERE end_bytes > ? ORDER BY position LIMIT 1)"""  # noqa: S608
 _AFTER: Final = f"SELECT position, ends, data FROM {_LOG} WHERE position > ? ORDER BY position"  # noqa: S608
 _BOUNDS: Final = f"SELECT (SELECT min(position) FROM {_LOG}), (SELECT max(position) FROM {_LOG})"  # noqa: S608
-RETENTION_QUERY: Final = f"""SELECT coalesce(max(CAST(substr(name, {len(_RETENTION_PREFIX) + 1}) AS INTEGER)), 0)
+RETENTION_QUERY: Final = f"""SELECT
+    coalesce(max(CAST(substr(name, {len(_RETENTION_PREFIX) + 1}) AS INTEGER)), 0)
     AS change_log FROM main.sqlite_schema WHERE name GLOB '{_RETENTION_PREFIX}*'"""  # noqa: S608
 _OBJECTS: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '_dqlite_*'"""
@@ -453,7 +454,8 @@ def parse_retention_pragma(sql: str) -> int | None:
     )
     if retention_bytes and retention_bytes < MIN_RETENTION_BYTES:
         raise ValueError(
-            f"PRAGMA change_log is ON, OFF, or how many bytes to keep, {MIN_RETENTION_BYTES} at least"
+            f"PRAGMA change_log is ON, OFF, or how many bytes to keep, "
+            f"{MIN_RETENTION_BYTES} at least"
         )
     if retention_bytes and not HAS_PREUPDATE_HOOK:
         raise ValueError("the leader's apsw can not tell of changes: install its wheel from PyPI")

@@ -109,7 +109,8 @@ class StatementLimits(NamedTuple):
                 "Bind a shorter one as a parameter"
             )
         if message == "LIKE or GLOB pattern too complex":
-            return f"{message}: it can have {self.max_pattern_bytes} bytes here. Bind it as a parameter"
+            limit_bytes = self.max_pattern_bytes
+            return f"{message}: it can have {limit_bytes} bytes here. Bind it as a parameter"
         return message
 
 

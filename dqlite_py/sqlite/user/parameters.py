@@ -23,10 +23,14 @@ MAX_VARIABLES: Final = 32_766  # SQLITE_MAX_VARIABLE_NUMBER
 IDENTIFIER_CHAR_PATTERN: Final = r"[0-9A-Za-z_$\x80-\U0010ffff]"
 QUOTED_PATTERN: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
 COMMENT_PATTERN: Final = r"--[^\n]*+|/\*.*?(?:\*/|\Z)"
-VARIABLE_PATTERN: Final = rf"\?[0-9]*+|[:@$#](?>::)*+{IDENTIFIER_CHAR_PATTERN}(?>{IDENTIFIER_CHAR_PATTERN}|::)*+(?:\([^\s)]*+\))?"
+VARIABLE_PATTERN: Final = (
+    rf"\?[0-9]*+|[:@$#](?>::)*+{IDENTIFIER_CHAR_PATTERN}"
+    rf"(?>{IDENTIFIER_CHAR_PATTERN}|::)*+(?:\([^\s)]*+\))?"
+)
 # The text up to the next parameter, and that parameter.
 _UP_TO_VARIABLE: Final = re.compile(
-    rf"((?>[ ,()]++|{QUOTED_PATTERN}|{COMMENT_PATTERN}|\ufeff|(?!\$){IDENTIFIER_CHAR_PATTERN}++|(?!{VARIABLE_PATTERN}).)*+)"
+    rf"((?>[ ,()]++|{QUOTED_PATTERN}|{COMMENT_PATTERN}|\ufeff"
+    rf"|(?!\$){IDENTIFIER_CHAR_PATTERN}++|(?!{VARIABLE_PATTERN}).)*+)"
     rf"({VARIABLE_PATTERN}|\Z)",
     re.DOTALL,
 )

@@ -65,7 +65,8 @@ _SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sq
 _REMOVE: Final = "Drop the affected index or constraint from a copy of the file"
 _SERVER_OBJECTS: Final = f"""SELECT type, name, sql FROM sqlite_schema
     WHERE tbl_name GLOB '{SERVER_TABLE_PREFIX}*'
-    AND tbl_name NOT GLOB '{reindex.VERSION_STAMP_PREFIX}*' AND sql NOT NULL ORDER BY type <> 'table'"""  # noqa: S608
+    AND tbl_name NOT GLOB '{reindex.VERSION_STAMP_PREFIX}*'
+    AND sql NOT NULL ORDER BY type <> 'table'"""  # noqa: S608
 
 
 def restore_error(code: int, reason: str, remedy: str = "") -> StatementError:
@@ -303,7 +304,8 @@ def _within_limits(connection: Connection) -> Iterator[None]:
 
 def _require_small_schema(size_bytes: int) -> None:
     if size_bytes > STATEMENT_SUPERVISOR.max_schema_bytes:
-        reason = f"its schema takes more than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB of memory"
+        limit_mib = STATEMENT_SUPERVISOR.max_schema_bytes >> 20
+        reason = f"its schema takes more than {limit_mib} MiB of memory"
         raise restore_error(apsw.SQLITE_TOOBIG, reason, "Raise --sql-memory-limit")
 
 
@@ -316,7 +318,8 @@ def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
     kept = [row for row in rows if not _SERVER_TABLES.fullmatch(row.table)]
     for row in kept:
         if _is_server_object(row.name):
-            reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {SERVER_TABLE_PREFIX}"
+            prefix = SERVER_TABLE_PREFIX
+            reason = f"the name of {row.kind} {row.name} begins with the reserved prefix {prefix}"
             raise restore_error(apsw.SQLITE_AUTH, reason)
     return kept
 

@@ -332,7 +332,7 @@ class StatementRunner:
             if self._continues_on_error:  # each run acts as a transaction of its own
                 self._require_foreign_keys()
             if self._in_savepoint:
-                self._release_savepoint()  # virtual tables flush their rows here, which SQLite counts
+                self._release_savepoint()  # SQLite counts the rows that virtual tables flush here
             else:
                 cursor.exec_trace = None  # the remaining runs use the same statement
 
@@ -369,8 +369,8 @@ class StatementRunner:
 
     def _row_too_large(self) -> StatementError:
         message = (
-            f"a row of the result can exceed {STATEMENT_SUPERVISOR.max_row_bytes >> 20} MiB: select fewer "
-            "columns, or read large values in parts with substr()"
+            f"a row of the result can exceed {STATEMENT_SUPERVISOR.max_row_bytes >> 20} MiB: "
+            "select fewer columns, or read large values in parts with substr()"
         )
         return self._error(apsw.SQLITE_TOOBIG, message)
 
