@@ -284,7 +284,7 @@ def test_oversized_validating_jobs_are_split_or_refused(database: Database) -> N
         "mark": counter.mark,
         "restore": counter.restore,
         "max_frames_bytes": 50_000,
-        "refuses_first": True,
+        "validates_before_writing": True,
     }
     with pytest.raises(BatchTooLarge):
         database.execute_batch([counter.job(insert(1)), counter.job(fill)], **arguments)

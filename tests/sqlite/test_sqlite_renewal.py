@@ -44,11 +44,11 @@ for statement in sys.argv[2:]:
 """
 DELETE = """
 import sys, apsw
-from dqlite_py.sqlite import renewal
+from dqlite_py.sqlite.user import reindex
 connection = apsw.Connection(sys.argv[1])
 for renews in (False, True):
     if renews:
-        renewal.renew(connection)
+        reindex.rebuild_stale_indexes(connection)
     try:
         connection.execute("DELETE FROM t WHERE id % 3 = 0")
     except apsw.CorruptError as error:

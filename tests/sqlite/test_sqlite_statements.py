@@ -266,7 +266,7 @@ def test_a_refused_write_is_undone_alone_within_a_transaction(database: Database
     attempt(database, "CREATE TABLE t(a)")
 
     def step(sql: str) -> ExecutionResult:
-        options = {"is_late": bool, "result_bytes_max": 1000, "savepoints": True}
+        options = {"is_late": bool, "max_result_bytes": 1000, "savepoints": True}
         return database.run_in_transaction(
             lambda session: StatementRunner(session, **options).run(sql)
         )
@@ -511,7 +511,7 @@ def test_a_savepoint_that_a_transaction_has_compiled_is_refused_in_a_request(
 def test_a_write_compiled_for_a_transaction_also_works_as_a_request(database: Database) -> None:
     attempt(database, "CREATE TABLE t(a)")
     insert = "INSERT INTO t VALUES (1)"
-    options = {"is_late": bool, "result_bytes_max": 0, "savepoints": True}
+    options = {"is_late": bool, "max_result_bytes": 0, "savepoints": True}
     database.begin()
     for _ in range(2):  # each inside one of the server's savepoints
         database.run_in_transaction(lambda session: StatementRunner(session, **options).run(insert))

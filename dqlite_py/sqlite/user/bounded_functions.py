@@ -1,7 +1,7 @@
 """Replacements for the built-in functions that take quadratic time with a long second argument.
 
-A connection gets one only when a statement or its schema needs it (see ``costs``), and keeps it
-until it is closed, because SQLite cannot restore a built-in function. Plain texts and blobs are
+A connection gets one only when a statement or its schema needs it (see ``function_costs``). It
+stays until the connection closes, as SQLite cannot restore a built-in. Plain texts and blobs are
 handled in Python in linear time. All other arguments go to SQLite's own function on a side
 connection if that is cheap, and are refused if it is not. So a result always equals SQLite's.
 A text that is not valid UTF-8 cannot pass through Python, and fails the statement.

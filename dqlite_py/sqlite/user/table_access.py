@@ -85,7 +85,7 @@ class TableAccess:
         self.evaluates_any_table = False  # it may compute indexes or columns of unnamed tables
         self.costly_calls: CostlyCalls | None = None
         self.is_analyzed = False  # ``costly_calls`` is known
-        self.schema_token: int | None = None  # of the schema for which ``names`` is complete
+        self.schema_token: int | None = None  # of the schema for which ``object_names`` is complete
 
     def record(
         self, operation: int, first: str, second: str = "", source: str | None = None
