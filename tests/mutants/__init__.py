@@ -1,1 +1,1 @@
-"""The mutation gate: hand-made breakages, each of which some test must notice."""
+"""The mutation gate: a catalogue of deliberate bugs, each of which some test must detect."""

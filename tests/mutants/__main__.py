@@ -1,6 +1,6 @@
-"""``python -m tests.mutants``: break the code in many ways and see that the tests notice.
+"""``python -m tests.mutants`` applies each mutant and checks that a test fails.
 
-It begins with whether the catalogue speaks of the code as it is; ``--places`` ends there.
+It first checks that the catalogue matches the current code and tests; ``--places`` stops there.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _BAR_WIDTH = 30
 
 
 class Progress:
-    """A bar on a terminal, a line for each mutant elsewhere."""
+    """A progress bar on a terminal, or one line for each mutant elsewhere."""
 
     def __init__(self, total: int) -> None:
         self._total = total
@@ -54,7 +54,7 @@ def chosen(only: list[str]) -> list[Mutant]:
 
 
 def main() -> int:
-    """Run the gate; 0 if every mutant was killed, 1 if not, 2 if there is none to run."""
+    """Run the gate. Return 0 if every mutant was killed, 1 if not, and 2 if none was selected."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument(
         "--only", action="append", default=[], metavar="NAME", help="part of a name"

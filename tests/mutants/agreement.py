@@ -1,4 +1,4 @@
-"""Whether the catalogue and the invariants speak of the code and tests as they are."""
+"""A check that the catalogue and the invariants match the current code, tests and documents."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _TEST: Final = re.compile(r"^(?:async )?def (test_\w+)\(", re.MULTILINE)
 
 
 class Tests:
-    """Where each test function and each module of tests is, by its name."""
+    """An index from the name of each test function or test module to its pytest node IDs."""
 
     def __init__(self, tree: Path) -> None:
         self._node_ids: dict[str, list[str]] = {}
@@ -36,9 +36,9 @@ class Tests:
 def disagreements(
     tree: Path, mutants: Sequence[Mutant], invariants: Mapping[str, Sequence[Invariant]]
 ) -> Iterator[str]:
-    """Yield a line for each place, test, mutant and promise that is named and not there.
+    """Yield a line for each code location, test, mutant or invariant that is named but missing.
 
-    So is each invariant that a DESIGN.md lists and ``invariants`` does not know.
+    Also yield one for each invariant that a DESIGN.md lists and ``invariants`` lacks.
     """
     sources, tests = Sources(tree), Tests(tree)
     for mutant in mutants:

@@ -1,4 +1,4 @@
-"""Breakages of point-in-time recovery and retention."""
+"""Mutants of point-in-time recovery and retention."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Breakages of backup destinations and encryption."""
+"""Mutants of backup destinations and encryption."""
 
 from __future__ import annotations
 

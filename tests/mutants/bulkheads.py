@@ -1,4 +1,4 @@
-"""Breakages of the isolation between SQL tenants and etcd."""
+"""Mutants of the isolation between SQL tenants and etcd."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ MUTANTS: Final = (
         old="next(iter(queues))",
         new="next(reversed(queues))",
         slip="the wrong end of the queue is served",
-        breaks="tenants take turns on the CPU",
+        breaks="tenants alternate on the CPU",
         chosen_from="code",
         likely=("test_places_are_assigned_as_the_model_does",),
     ),
@@ -102,8 +102,8 @@ MUTANTS: Final = (
         within="ConnectionRegistry._evict_from_address",
         old="len(tenant_connections) > address_connections.count_unused()",
         new="False",
-        slip="only idle connections make room",
-        breaks="a flood of SQL connections leaves room for etcd's clients",
+        slip="only idle connections are evicted",
+        breaks="a flood of SQL connections leaves capacity for etcd's clients",
         chosen_from="code",
         likely=("test_a_flood_from_the_same_address_displaces_only_its_own_tenant",),
     ),

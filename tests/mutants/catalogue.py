@@ -1,4 +1,4 @@
-"""All breakages, in the order of the layers."""
+"""The catalogue of all mutants, ordered by layer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Breakages of enrollment and of the rotation of the CA."""
+"""Mutants of enrollment and of CA rotation."""
 
 from __future__ import annotations
 

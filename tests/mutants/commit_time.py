@@ -1,4 +1,4 @@
-"""Breakages by which an entry gets a wrong commit time, or a stamp that a member cannot read."""
+"""Mutants that give an entry a wrong commit time, or a stamp that a member cannot read."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MUTANTS: Final = (
         old="majority_clock_offset_s(known, len(voters))",
         new="self._own_s",
         slip="the clocks of servers are synchronized",
-        breaks="rule 28: a minority of wrong clocks is outvoted",
+        breaks='invariant "monotonic commit time": a minority of wrong clocks is outvoted',
         chosen_from="design",
         likely=("test_no_invariant_breaks",),
     ),
@@ -23,7 +23,7 @@ MUTANTS: Final = (
         old="max(now_us, self._proposed_us)",
         new="now_us",
         slip="the cluster time is taken to be monotonic",
-        breaks="rule 28: stamps decrease only at a marked step",
+        breaks='invariant "monotonic commit time": stamps decrease only at a marked step',
         chosen_from="design",
         likely=("test_no_invariant_breaks",),
     ),
@@ -33,7 +33,10 @@ MUTANTS: Final = (
         old="StampState(self._committed_us, self.all_members_support)",
         new="StampState(0, self.all_members_support)",
         slip="the log is expected to contain the last stamp",
-        breaks="rule 28: a new leader continues from the last committed stamp",
+        breaks=(
+            'invariant "monotonic commit time": a new leader continues from the last committed '
+            "stamp"
+        ),
         chosen_from="design",
         likely=("test_the_last_stamp_survives_a_restart_with_an_empty_log",),
     ),
@@ -43,7 +46,9 @@ MUTANTS: Final = (
         old="self._joining_index = index",
         new="",
         slip="a member matters only once its addition is applied",
-        breaks="rule 28: an entry is stamped only if all members can read it",
+        breaks=(
+            'invariant "monotonic commit time": an entry is stamped only if all members can read it'
+        ),
         chosen_from="design",
         likely=("test_no_entry_after_the_addition_of_an_unknown_member_is_stamped",),
     ),

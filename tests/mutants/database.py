@@ -1,4 +1,4 @@
-"""Breakages of the virtual WAL and of one database on top of it."""
+"""Mutants of the virtual WAL and of the database on top of it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MUTANTS: Final = (
         within="inject_frames",
         old="not index.try_lock(WRITE_LOCK)",
         new="False",
-        slip="the lock seems to be for those who write through SQLite",
+        slip="the lock seems to be only for writes through SQLite",
         breaks="injection holds WAL_WRITE_LOCK",
         chosen_from="design",
         likely=("test_a_local_write_transaction_excludes_injection_and_rollback",),
@@ -25,7 +25,7 @@ MUTANTS: Final = (
         """,
         new="",
         slip="SQLite notices a changed database by itself",
-        breaks="a schema cookie comes again with another schema",
+        breaks="a schema cookie can recur with a different schema",
         chosen_from="design",
         likely=("test_a_rolled_back_column_is_not_found_under_the_same_schema_cookie",),
     ),
@@ -34,7 +34,7 @@ MUTANTS: Final = (
         within="WalIndex.publish",
         old="words[_CHANGE]",
         new="max_frame",
-        slip="the number of frames already says which state it is",
+        slip="the number of frames seems to identify the state",
         breaks="iChange never repeats in a node's life",
         chosen_from="design",
         likely=("test_a_wal_index_header_never_recurs",),
@@ -45,7 +45,7 @@ MUTANTS: Final = (
         old="wal.page_numbers[wal.checkpointed_frames:frames]",
         new="wal.page_numbers[wal.checkpointed_frames:]",
         slip="the newest image of a page is the one that counts",
-        breaks="pages that have newer frames are copied as they are at the checkpoint's end",
+        breaks="a checkpoint copies each page as of its target frame, not a newer image",
         chosen_from="design",
         likely=("test_a_checkpoint_below_speculation_outlives_its_rollback",),
     ),
@@ -75,7 +75,7 @@ MUTANTS: Final = (
         old="saved == len(self.page_images)",
         new="saved",
         slip="a checkpoint has run, so the WAL seems free",
-        breaks="frames go only when the file has them",
+        breaks="frames are discarded only after they are in the database file",
         chosen_from="design",
         likely=("test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint",),
     ),
@@ -84,8 +84,8 @@ MUTANTS: Final = (
         within="frames.drop_checkpointed_frames",
         old="((CHECKPOINT_LOCK, 1), (FIRST_READ_LOCK, READ_LOCK_COUNT))",
         new="((CHECKPOINT_LOCK, 1), (FIRST_READ_LOCK, 1))",
-        slip="only the first read mark is asked",
-        breaks="frames are not taken away under a reader",
+        slip="only the first read mark is checked",
+        breaks="frames are not discarded while a reader uses them",
         chosen_from="design",
         likely=("test_a_reader_that_began_late_also_blocks_the_restart",),
     ),
@@ -94,7 +94,7 @@ MUTANTS: Final = (
         within="Database.pin_committed",
         old="lambda: self._committed",
         new="lambda: self._position",
-        slip="what readers see is taken for committed",
+        slip="the state that readers see is assumed to be committed",
         breaks="only committed frames reach the file",
         chosen_from="design",
         likely=("test_speculation_never_reaches_the_file",),
@@ -110,8 +110,8 @@ MUTANTS: Final = (
             if not index.lock_for_checkpoint(frames):
                 return True
         """,
-        slip="a reader only delays it",
-        breaks="the log is trimmed only once the file has what it said",
+        slip="a reader seems only to delay the checkpoint",
+        breaks="the log is trimmed only after the file contains its changes",
         chosen_from="design",
         likely=("test_a_reader_of_the_file_blocks_the_checkpoint",),
     ),
@@ -123,8 +123,8 @@ MUTANTS: Final = (
             wal.checkpointed_frames = frames
         """,
         new="wal.checkpointed_frames = frames",
-        slip="the file is synced while it is written",
-        breaks="rule 3: database fsync before the base file",
+        slip="the file seems to be synced while it is written",
+        breaks='invariant "durable base": database fsync before the base file',
         chosen_from="design",
         likely=("test_the_file_is_synced_even_if_frames_arrive_meanwhile",),
     ),
@@ -134,7 +134,10 @@ MUTANTS: Final = (
         old="('synchronous', 1)",
         new="('synchronous', 0)",
         slip="the Raft log is durable, so SQLite need not sync",
-        breaks="rule 3: database fsync before the base file; rule 7: the limit's signal",
+        breaks=(
+            'invariant "durable base": database fsync before the base file; invariant "non-'
+            "blocking checkpoints\": the limit's signal"
+        ),
         chosen_from="design",
         likely=("test_every_connection_is_configured",),
     ),
@@ -150,7 +153,7 @@ MUTANTS: Final = (
             connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
         """,
         slip="BEGIN is taken to fix the snapshot",
-        breaks="rule 4: a gated read samples after its first step",
+        breaks='invariant "respond after commit": a gated read samples after its first step',
         chosen_from="design",
         likely=("test_a_snapshot_is_fixed_before_the_first_step",),
     ),
@@ -166,7 +169,7 @@ MUTANTS: Final = (
                 raise InvariantBroken(detail="pages arrive on top of speculation")
         """,
         slip="the caller is trusted to have rolled back",
-        breaks="rule 1: a page image is valid only on its exact log prefix",
+        breaks='invariant "exact prefix": a page image is valid only on its exact log prefix',
         chosen_from="design",
         likely=("test_pages_are_injected_only_without_speculation",),
     ),
@@ -175,8 +178,8 @@ MUTANTS: Final = (
         within="BatchRunner._attempt_with_savepoints",
         old="restore(before)",
         new="",
-        slip="SQLite's state is back, so all seems back",
-        breaks="rule 8: revision counters restore with ROLLBACK TO",
+        slip="SQLite's state is restored, so all state seems restored",
+        breaks='invariant "batch isolation": revision counters restore with ROLLBACK TO',
         chosen_from="design",
         likely=("test_a_refused_job_is_undone_alone",),
     ),
@@ -186,7 +189,9 @@ MUTANTS: Final = (
         old="restore(start)",
         new="",
         slip="the rerun sets them anyway",
-        breaks="rule 8: a batch that is run again starts from the same counters",
+        breaks=(
+            'invariant "batch isolation": a batch that is run again starts from the same counters'
+        ),
         chosen_from="design",
         likely=("test_a_job_that_ends_the_transaction_fails_alone",),
     ),
@@ -199,8 +204,11 @@ MUTANTS: Final = (
             connection.execute("SAVEPOINT request")
             return result
         """,
-        slip="a new transaction is begun for those that follow",
-        breaks="rule 8: what ended the transaction took the earlier requests' effects along",
+        slip="a new transaction is begun for the remaining requests",
+        breaks=(
+            'invariant "batch isolation": an error that ends the transaction also undoes the '
+            "earlier requests"
+        ),
         chosen_from="design",
         likely=("test_a_job_that_ends_the_transaction_fails_alone",),
     ),
@@ -210,7 +218,10 @@ MUTANTS: Final = (
         old="frames + max_frames",
         new="NO_LIMIT",
         slip="the request's size was checked already",
-        breaks="rule 8: a transaction beyond the entry limit is refused before COMMIT",
+        breaks=(
+            'invariant "batch isolation": a transaction beyond the entry limit is refused before '
+            "COMMIT"
+        ),
         chosen_from="design",
         likely=("test_a_request_above_the_entry_limit_is_refused_before_commit",),
     ),
@@ -229,7 +240,7 @@ MUTANTS: Final = (
                 pages[:] = _ZERO_NUMBERS[:capacity]
                 slots[:] = _ZERO_HASH
         """,
-        slip="entries behind the end seem harmless",
+        slip="entries beyond the end seem harmless",
         breaks="entries of aborted commits never count",
         chosen_from="code",
         likely=("test_index_entries_never_published_are_replaced",),
@@ -265,8 +276,8 @@ MUTANTS: Final = (
             }
             return FrameBatch(wal.page_size, page_count, tuple(pages.items()))
         """,
-        slip="a page is taken once, and the first time it is met",
-        breaks="of a page that was spilled and written again the last image counts",
+        slip="each page is captured once, at its first occurrence",
+        breaks="the last image counts for a page that was spilled and written again",
         chosen_from="code",
         likely=("test_random_workload_gives_equal_bytes",),
     ),
@@ -278,8 +289,8 @@ MUTANTS: Final = (
             self.page_numbers[frame], size = _TWO_WORDS.unpack_from(data)
             self.commit_sizes[frame] = size or self.commit_sizes[frame]
         """,
-        slip="a commit is taken to stay one",
-        breaks="frames are overwritten, and with them whether they commit",
+        slip="a commit frame is assumed to remain one",
+        breaks="overwriting a frame also overwrites its commit flag",
         chosen_from="code",
         likely=("test_an_overwritten_frame_does_not_stay_a_commit",),
     ),
@@ -288,8 +299,8 @@ MUTANTS: Final = (
         within="Database._frame_offset",
         old="position.max_frame - self._wal.dropped_frames",
         new="position.max_frame",
-        slip="a position is taken for a place",
-        breaks="positions outlive the frames before them",
+        slip="a logical position is used as an index into the frames",
+        breaks="positions stay valid after earlier frames are discarded",
         chosen_from="code",
         likely=("test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint",),
     ),
@@ -299,7 +310,10 @@ MUTANTS: Final = (
         old="connection.status(_DEFERRED_KEYS)[0] and (not isinstance(result, DqliteError))",
         new="connection.status(_DEFERRED_KEYS)[0] < 0",
         slip="SQLite checks them anyway",
-        breaks="rule 8: a failure at COMMIT has no culprit, so keys are due with each request",
+        breaks=(
+            'invariant "batch isolation": deferred foreign keys are checked per request, not at '
+            "the batch's COMMIT"
+        ),
         chosen_from="code",
         likely=("test_deferred_foreign_keys_are_checked_at_the_end_of_each_job",),
     ),
@@ -308,8 +322,8 @@ MUTANTS: Final = (
         within="ReaderPool.close",
         old="len(taken) != len(self._all) or self._interrupting",
         new="self._interrupting",
-        slip="they were interrupted, so they are gone",
-        breaks="rollback waits until nobody reads",
+        slip="the readers were interrupted, so they seem to be finished",
+        breaks="a rollback waits until all readers have finished",
         chosen_from="code",
         likely=("test_a_rollback_interrupts_readers_and_waits_for_them",),
     ),
@@ -318,8 +332,8 @@ MUTANTS: Final = (
         within="frames.inject_frames",
         old="is_last",
         new="True",
-        slip="what is injected is shown, as it is for a commit in one piece",
-        breaks="a commit put in place in pieces is shown with the last, or never",
+        slip="injected frames are published at once, as for a commit in one part",
+        breaks="a commit injected in parts becomes visible with its last part, or never",
         chosen_from="design",
         likely=("test_a_large_commit_becomes_visible_with_its_last_batch",),
     ),
@@ -328,8 +342,8 @@ MUTANTS: Final = (
         within="frames.prune_superseded_pages",
         old="((WRITE_LOCK, 1), (FIRST_READ_LOCK, READ_LOCK_COUNT))",
         new="((WRITE_LOCK, 1),)",
-        slip="whoever changes the WAL needs the write lock, and has it",
-        breaks="pages are given up only when nobody reads before the frame that has them again",
+        slip="the write lock seems enough for changing the WAL",
+        breaks="superseded pages are discarded only when no reader needs them",
         chosen_from="design",
         likely=("test_the_wal_keeps_one_image_per_page_unless_an_older_one_is_needed",),
     ),
@@ -339,7 +353,7 @@ MUTANTS: Final = (
         old="amount < page_size <= offset",
         new="False",
         slip="SQLite reads whole pages",
-        breaks="a page that is not what was written there is never read from the file",
+        breaks="a page that fails its checksum is never returned from the file",
         chosen_from="code",
         likely=("test_flipped_bits_in_long_values_are_detected",),
     ),
@@ -348,8 +362,8 @@ MUTANTS: Final = (
         within="PageChecksums._reread",
         old="number not in (written, self._page_being_written)",
         new="True",
-        slip="whoever reads a page from the file knows that no checkpoint writes it",
-        breaks="the first page is no damaged one while a checkpoint writes it",
+        slip="a page read from the file seems safe from checkpoints",
+        breaks="the first page is not reported as damaged while a checkpoint writes it",
         chosen_from="design",
         likely=("test_connections_can_be_opened_while_a_checkpoint_writes_the_first_page",),
     ),
@@ -358,8 +372,8 @@ MUTANTS: Final = (
         within="_decode_deltas",
         old="len(image) != page_size or page_checksum(number, image) != expected",
         new="len(image) != page_size",
-        slip="what decompresses to a whole page is one",
-        breaks="a delta makes the page that was meant, or none",
+        slip="data that decompresses to a full page seems valid",
+        breaks="a delta yields the intended page or an error",
         chosen_from="design",
         likely=("test_a_delta_on_the_wrong_page_gives_a_lost_page",),
     ),
@@ -368,8 +382,11 @@ MUTANTS: Final = (
         within="Database.checkpoint.before_writing",
         old="save is not None",
         new="False",
-        slip="a checkpoint can be repeated, so nothing before it is needed",
-        breaks="rule 25: a delta rests on what a checkpoint saved before it wrote over the file",
+        slip="a checkpoint can be repeated, so it seems to need no undo data",
+        breaks=(
+            'invariant "exact delta base": a checkpoint saves the base pages of deltas before '
+            "overwriting them"
+        ),
         chosen_from="design",
         likely=("test_pages_are_saved_before_the_first_one_is_written",),
     ),

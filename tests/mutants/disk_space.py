@@ -1,4 +1,4 @@
-"""Breakages of the admission of writes by free disk space."""
+"""Mutants of the admission of writes by free disk space."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Breakages of the SQL driver under cancellation."""
+"""Mutants of the SQL driver's handling of cancellation."""
 
 from __future__ import annotations
 

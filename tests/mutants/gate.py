@@ -1,7 +1,7 @@
-"""Puts one breakage at a time into a copy of the tree and runs the tests against it.
+"""The runner that applies one mutant at a time to a copy of the tree and runs the tests on it.
 
-The copy stands alone, so etcd-io/raft's transcripts, which lie beside the project, are not found
-there: what they would notice must be noticed by a test of our own.
+The copy has no access to etcd-io/raft's transcripts, which are stored outside the project. Every
+mutant must therefore be killed by one of the project's own tests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Final
 from tests.mutants.agreement import Tests
 from tests.mutants.mutant import SOURCES, Breakage, Mutant, Sources
 
-TEST_TIMEOUT_S: Final = 120  # for one test: a breakage may well make one wait for ever
+TEST_TIMEOUT_S: Final = 120  # per test, because a mutant can make a test hang
 RUN_TIMEOUT_S: Final = 900
 _NOT_COPIED: Final = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "dist")
 _FAILED: Final = re.compile(r"^(?:FAILED|ERROR) (.+?)(?: - .*)?$", re.MULTILINE)
@@ -32,7 +32,7 @@ _FAILED: Final = re.compile(r"^(?:FAILED|ERROR) (.+?)(?: - .*)?$", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What became of a mutant: ``killer`` is a test's node id, None if every test passed."""
+    """The result for one mutant. ``killer`` is a failing test's node ID, or None if all passed."""
 
     mutant: Mutant
     killer: str | None
@@ -41,12 +41,12 @@ class Verdict:
 
     @property
     def killed(self) -> bool:
-        """Whether a test noticed that passes without the breakage."""
+        """Whether a test failed with the mutant and passes without it."""
         return self.killer is not None and not self.trouble
 
 
 class Tree:
-    """A copy of the project to break."""
+    """A copy of the project to which mutants are applied."""
 
     def __init__(self, root: Path, path: Path) -> None:
         shutil.copytree(root, path, ignore=_NOT_COPIED)
@@ -56,7 +56,7 @@ class Tree:
 
     @contextmanager
     def broken_by(self, mutant: Mutant) -> Iterator[Breakage]:
-        """Apply ``mutant``, and put the file back in the end; raises NotApplicable."""
+        """Apply ``mutant`` for the duration of the block. Raises NotApplicable."""
         breakage = self.sources.broken_by(mutant)
         path = self.path / SOURCES / breakage.file
         whole = path.read_text()
@@ -69,12 +69,12 @@ class Tree:
     @staticmethod
     def _write(path: Path, text: str) -> None:
         path.write_text(text)
-        # Python knows a changed source by size and second; both may be the same here.
+        # Python detects a changed source by size and mtime in seconds; both may be equal here.
         for compiled in (path.parent / "__pycache__").glob(f"{path.stem}.*.pyc"):
             compiled.unlink()
 
     def first_failure(self, targets: Sequence[str]) -> tuple[str | None, str]:
-        """Run tests until one fails; return its node id, and what went wrong apart from that."""
+        """Run tests until one fails. Return its node ID, and any problem with the run itself."""
         failed, trouble = self._run(["-x", *targets])
         return (failed[0] if failed else None), trouble
 
@@ -105,7 +105,7 @@ class Tree:
 
 
 class Gate:
-    """Judges mutants on several trees at once."""
+    """Tests mutants in parallel, on several copies of the tree."""
 
     def __init__(self, root: Path, scratch: Path, jobs: int) -> None:
         self._trees: queue.SimpleQueue[Tree] = queue.SimpleQueue()
@@ -117,10 +117,10 @@ class Gate:
     def judge_all(
         self, mutants: Iterable[Mutant], told: Callable[[Verdict], None]
     ) -> list[Verdict]:
-        """Judge every mutant; ``told`` hears of each as it comes. Returns them in the given order.
+        """Test every mutant, and return the verdicts in the given order.
 
-        In the end all killers run once without any breakage: one that fails then has noticed
-        nothing.
+        The callback receives each verdict as it is reached. At the end, all killing tests run once
+        without any mutant. A test that fails then does not count as a killer.
         """
         ordered = list(mutants)
         found = {}
@@ -152,7 +152,7 @@ class Gate:
     def _hunt(
         self, tree: Tree, likely: Sequence[str], suites: Sequence[str]
     ) -> tuple[str | None, str]:
-        """Try the likely tests, then suite after suite."""
+        """Run the likely tests first, then one suite after another."""
         if likely:
             killer, trouble = tree.first_failure(likely)
             if killer is not None or trouble:
@@ -161,7 +161,7 @@ class Gate:
             paths = sorted(str(path.relative_to(tree.path)) for path in tree.path.glob(suite))
             killer, trouble = tree.first_failure(paths) if paths else (None, "")
             if killer is not None and tree.first_failure([killer])[0] is None:
-                # Nobody expected this test to notice: it might be one that fails now and then.
+                # This test was not expected to fail, so rule out that it is flaky.
                 return killer, f"{killer} does not always fail"
             if killer is not None or trouble:
                 return killer, trouble

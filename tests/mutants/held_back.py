@@ -1,4 +1,4 @@
-"""Breakages of what a replica holds back for a while: news, batches, crowds of commands."""
+"""Mutants of what a replica delays: removal notices, commit notices, and batches of commands."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ MUTANTS: Final = (
         within="Checkpointer.drain_database",
         old="self.snapshot_wanted.is_set() and (not drained.done())",
         new="False",
-        slip="whatever was proposed is taken to be committed in a moment",
-        breaks="rule 17: a batch never keeps a snapshot waiting that its own commitment waits for",
+        slip="every proposal is assumed to commit soon",
+        breaks=(
+            'invariant "no snapshot deadlock": a batch never blocks a snapshot that its own '
+            "commit waits for"
+        ),
         chosen_from="code",
         likely=(
             "test_a_snapshot_is_made_although_a_write_waits_for_its_receiver",
@@ -25,8 +28,8 @@ MUTANTS: Final = (
         within="Checkpointer.drain_database",
         old="self.snapshot_wanted.is_set() and (not drained.done())",
         new="not drained.done()",
-        slip="what takes so long is taken to be stuck",
-        breaks="a batch is taken back only if a member waits for a snapshot",
+        slip="a slow batch is assumed to be stuck",
+        breaks="a batch is rolled back only if a member waits for a snapshot",
         chosen_from="design",
         likely=("test_a_slow_write_is_not_taken_back_while_no_snapshot_is_wanted",),
     ),
@@ -35,8 +38,11 @@ MUTANTS: Final = (
         within="RaftDriver._send",
         old="self._removals and message.commit >= self._removals[0]",
         new="False",
-        slip="a quorum has it, so everybody may know",
-        breaks="rule 16: nobody hears of a removal before it is durable with the leader",
+        slip="a quorum has the entry, so it seems safe to announce",
+        breaks=(
+            'invariant "safe membership change": no member learns of a removal before it is '
+            "durable on the leader"
+        ),
         chosen_from="code",
         likely=("test_who_is_removed_hears_when_the_leader_has_it_durably",),
     ),
@@ -48,8 +54,11 @@ MUTANTS: Final = (
                 self._send(message)
         """,
         new="",
-        slip="the next heartbeat says it anyway, but who is removed gets none",
-        breaks="rule 16: who is removed hears of it once it is durable with the leader",
+        slip="the next heartbeat seems enough, but the removed member gets none",
+        breaks=(
+            'invariant "safe membership change": a removed member is notified once the removal is'
+            " durable on the leader"
+        ),
         chosen_from="code",
         likely=("test_who_is_removed_hears_when_the_leader_has_it_durably",),
     ),
@@ -58,8 +67,11 @@ MUTANTS: Final = (
         within="RaftDriver.__init__",
         old="self._removals = uncommitted_removal_indexes(storage, self.durable_commit)",
         new="self._removals: list[int] = []",
-        slip="a list begins empty",
-        breaks="rule 16: nobody hears of a removal before it is durable with the leader",
+        slip="a new list is simply initialized as empty",
+        breaks=(
+            'invariant "safe membership change": no member learns of a removal before it is '
+            "durable on the leader"
+        ),
         chosen_from="design",
         likely=("test_who_is_removed_hears_when_the_leader_has_it_durably",),
     ),
@@ -78,8 +90,8 @@ MUTANTS: Final = (
         within="BatchDelay._end",
         old="self._has_elapsed = True",
         new="",
-        slip="whoever is asked again decides as before",
-        breaks="commands wait for others for one short moment, however few come",
+        slip="a repeated decision is assumed to give the same result",
+        breaks="the batch delay is applied only once, however few commands arrive",
         chosen_from="design",
         likely=("test_replica_gathering",),
     ),
@@ -89,7 +101,7 @@ MUTANTS: Final = (
         old="self._on_elapsed()",
         new="",
         slip="the next command will start the batch",
-        breaks="commands wait for others for one short moment, whether anybody comes or not",
+        breaks="the batch delay ends even if no further command arrives",
         chosen_from="design",
         likely=("test_replica_gathering",),
     ),
@@ -98,8 +110,8 @@ MUTANTS: Final = (
         within="CommitNotifier._fire",
         old="loop.call_at(self._due_s, self._fire)",
         new="None",
-        slip="the timer that was set is the one that counts",
-        breaks="followers hear of a commit index that no entry brings, also after one that did",
+        slip="the original timer is assumed to be still right",
+        breaks="followers learn a commit index that no entry carries, also after one that did",
         chosen_from="design",
         likely=("test_commit_news",),
     ),
@@ -108,8 +120,8 @@ MUTANTS: Final = (
         within="RaftDriver._handle_ready",
         old="changes_members or (confirms_read and self._raft.has_unsent_commit)",
         new="changes_members",
-        slip="the next entry will tell the commit index",
-        breaks="a member that was given an index to read at does not wait for the next command",
+        slip="the next entry will carry the commit index",
+        breaks="a member that received a read index does not wait for the next command",
         chosen_from="design",
         likely=("test_commit_news",),
     ),
@@ -118,8 +130,8 @@ MUTANTS: Final = (
         within="write.job",
         old="self._clock.now_s() - began_s - self._mean_s",
         new="min(0.0, self._clock.now_s() - began_s - self._mean_s)",
-        slip="a disk that was quick is quick",
-        breaks="after a very slow write none runs on the event loop for a while",
+        slip="a disk that was fast is assumed to stay fast",
+        breaks="after a very slow write, no write runs on the event loop for a while",
         chosen_from="design",
         likely=("test_log_pace",),
     ),
@@ -128,7 +140,7 @@ MUTANTS: Final = (
         within="ThreadWorker.run_inline_if_idle",
         old="self._pending_jobs or self._closed",
         new="self._closed",
-        slip="a short job is taken to be in nobody's way",
+        slip="a short job seems unable to conflict with others",
         breaks="jobs of one worker never overlap and never overtake each other",
         chosen_from="design",
         likely=("test_system_threads",),
@@ -138,8 +150,8 @@ MUTANTS: Final = (
         within="EtcdStateMachine.restore_counters",
         old="keys.latest_rows.rollback_to(mark[8])",
         new="",
-        slip="counters are restored, and the memory of rows is taken for a cache of what is there",
-        breaks="whatever undoes rows undoes what is remembered of them",
+        slip="counters are restored, but the row cache is assumed to be still valid",
+        breaks="a rollback of rows also rolls back their cache entries",
         chosen_from="design",
         likely=("test_kv_newest",),
     ),
@@ -151,8 +163,8 @@ MUTANTS: Final = (
                 raise _SavepointsNeeded from error
         """,
         new="",
-        slip="whoever promises to refuse first does so",
-        breaks="rule 8: a refused command has no effect",
+        slip="a machine that promises to validate before writing is trusted",
+        breaks='invariant "batch isolation": a refused command has no effect',
         chosen_from="design",
         likely=("test_sqlite_batches",),
     ),

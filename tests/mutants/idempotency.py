@@ -1,4 +1,4 @@
-"""Breakages of idempotency keys and of the eviction of their records."""
+"""Mutants of idempotency keys and of the eviction of their records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which tests hold which invariant of the packages' DESIGN.md, and which breakages try them."""
+"""The tests that check each invariant in the DESIGN.md files, and the mutants that violate it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Invariant:
-    """A promise: ``text`` stands in its DESIGN.md, ``tests`` are functions or modules."""
+    """An invariant. ``text`` occurs in its DESIGN.md, and ``tests`` names functions or modules."""
 
     text: str
     tests: tuple[str, ...]

@@ -1,7 +1,8 @@
-"""What a breakage is, and how its place is found in a source tree.
+"""The definition of a mutant, and the search for its location in a source tree.
 
-A place is named by the function around it and by what stands there, compared as syntax: neither
-the file nor the layout counts, so that moving code does not lose its mutants.
+A location is identified by the enclosing definition and by the code to replace, which is compared
+as a syntax tree. Neither the file nor the formatting matters, so code can move without losing its
+mutants.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ SOURCES: Final = "dqlite_py"
 
 
 class NotApplicable(Exception):
-    """What a mutant replaces is not there exactly once."""
+    """The code that a mutant replaces does not occur exactly once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
     """One realistic mistake in one place.
 
-    ``within`` is the name of a function, class or constant, with as much of what it belongs to as
-    tells it from others: ``Log.append``, or ``journal.log.Log.append``. ``old`` and ``new`` are an
-    expression, or statements; no statements at all are the empty string. ``slip`` says how somebody
-    comes to write it, ``breaks`` which promise it breaks. ``chosen_from`` tells whether it was
-    chosen from the design alone, before any test was read, or from the code. ``likely`` are the
-    pytest node ids, from tests/ on, tried first; those of ``suites`` follow.
+    ``within`` names the enclosing function, class or constant, qualified as far as is needed to be
+    unique: ``Log.append``, or ``journal.log.Log.append``. ``old`` and ``new`` are an expression or
+    statements; the empty string means no statements. ``slip`` explains how a developer might make
+    the mistake, and ``breaks`` names the guarantee that it violates. ``chosen_from`` records
+    whether the mutant was chosen from the design alone, before any test was read, or from the code.
+    ``likely`` names the tests to try first; the suites of the mutated package follow.
     """
 
     name: str
@@ -44,14 +45,14 @@ class Mutant:
 
 @dataclass(frozen=True, slots=True)
 class Breakage:
-    """A mutant in a tree: ``file`` is relative to the package directory, ``text`` all of it."""
+    """A mutated source file: its path relative to the package directory, and its full text."""
 
     file: str
     text: str
 
     @property
     def suites(self) -> tuple[str, ...]:
-        """Directories or patterns of tests that speak for this package, the nearest first."""
+        """The directories or patterns of the tests for this file's package, most relevant first."""
         return _SUITES.get(self.file.partition("/")[0], ())
 
 
@@ -71,7 +72,7 @@ class Sources:
                     self._files_by_name.setdefault(name, []).append(file)
 
     def broken_by(self, mutant: Mutant) -> Breakage:
-        """Return the file with the mistake in it; raises NotApplicable."""
+        """Return the source file with the mutant applied. Raises NotApplicable."""
         replacing = _Replacing(mutant.old, mutant.new)
         found: dict[str, ast.AST] = {}
         for file in self._files_by_name.get(mutant.within.rpartition(".")[2], ()):
@@ -90,7 +91,7 @@ class Sources:
         return Breakage(file, ast.unparse(ast.fix_missing_locations(module)) + "\n")
 
     def _definitions(self, file: str) -> Iterator[tuple[str, ast.AST]]:
-        """Yield the module and what is defined in it, by full name."""
+        """Yield the module and each definition in it, with its fully qualified name."""
         module = ast.parse(self._texts[file])
         parts = Path(SOURCES, file).with_suffix("").parts
         yield from _named(module, ".".join(part for part in parts if part != "__init__"))
@@ -107,12 +108,12 @@ def _named(node: ast.AST, name: str) -> Iterator[tuple[str, ast.AST]]:
                 | ast.AnnAssign(target=ast.Name(id=constant))
             ) if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 yield f"{name}.{constant}", child
-            case ast.stmt():  # what is defined in an `if` or `try` belongs to what is around it
+            case ast.stmt():  # definitions in an `if` or `try` belong to the enclosing scope
                 yield from list(_named(child, name))[1:]
 
 
 class _Replacing(ast.NodeTransformer):
-    """Puts ``new`` wherever ``old`` stands, and counts the places."""
+    """Replaces every occurrence of ``old`` with ``new``, and counts the occurrences."""
 
     def __init__(self, old: str, new: str) -> None:
         self.places = 0

@@ -1,4 +1,4 @@
-"""Breakages of the pipeline: executing, proposing, applying, answering."""
+"""Mutants of the write pipeline: executing, proposing, applying and responding."""
 
 from __future__ import annotations
 
@@ -22,8 +22,11 @@ MUTANTS: Final = (
                 for slot in self._slots.values():
                     slot.start_index = self._env.applied.index
         """,
-        slip="a leader leads from the moment it is elected",
-        breaks="rule 1: nothing executes until the no-op of the own term is applied",
+        slip="a leader seems ready as soon as it is elected",
+        breaks=(
+            'invariant "exact prefix": nothing executes until the no-op of the leader\'s term is '
+            "applied"
+        ),
         chosen_from="design",
         likely=("test_a_leader_executes_nothing_before_its_own_no_op_is_applied",),
     ),
@@ -33,7 +36,7 @@ MUTANTS: Final = (
         old="pipeline.stop() or discard or bool(hosted.speculation)",
         new="pipeline.stop() and discard",
         slip="what was executed will surely be committed by the next leader",
-        breaks="rule 1: losing leadership rolls back to the committed position",
+        breaks='invariant "exact prefix": losing leadership rolls back to the committed position',
         chosen_from="design",
         likely=("test_what_an_isolated_leader_executed_is_rolled_back",),
     ),
@@ -42,8 +45,11 @@ MUTANTS: Final = (
         within="HostedDatabase.commit_speculative_batch",
         old="head.index != index or head.term != term",
         new="head.index != index",
-        slip="an index seems to name an entry",
-        breaks="rule 1: injection is skipped only for the (term, index) executed here",
+        slip="an index seems to identify an entry",
+        breaks=(
+            'invariant "exact prefix": injection is skipped only for the (term, index) executed '
+            "here"
+        ),
         chosen_from="design",
         likely=("test_only_the_entry_of_this_very_term_and_index_needs_no_injection",),
     ),
@@ -52,8 +58,8 @@ MUTANTS: Final = (
         within="WritePipeline._propose",
         old="self._roll_back(hosted)",
         new="",
-        slip="the requests were answered, so the case seems closed",
-        breaks="rule 1: a refused proposal rolls back and steps down",
+        slip="the requests got their responses, so nothing seems left to do",
+        breaks='invariant "exact prefix": a refused proposal rolls back and steps down',
         chosen_from="design",
         likely=("test_a_dropped_proposal_is_rolled_back_and_the_write_done_once_elsewhere",),
     ),
@@ -62,8 +68,10 @@ MUTANTS: Final = (
         within="RaftDriver.propose",
         old="raft.role is not Role.LEADER or raft.term != term",
         new="raft.role is not Role.LEADER",
-        slip="a leader may propose",
-        breaks="rule 1: frames are proposed only in the term they were executed in",
+        slip="being the leader seems enough to propose",
+        breaks=(
+            'invariant "exact prefix": frames are proposed only in the term they were executed in'
+        ),
         chosen_from="design",
         likely=("test_a_proposal_stands_in_the_term_it_was_made_for",),
     ),
@@ -72,8 +80,11 @@ MUTANTS: Final = (
         within="HostedDatabase.verify_log_prefix",
         old="entry.term != entry_term or entry.previous_index != previous",
         new="entry.term != entry_term and entry.previous_index != previous",
-        slip="and for or",
-        breaks="rule 1: a frame entry names its term and its predecessor, and both are checked",
+        slip="`and` is written instead of `or`",
+        breaks=(
+            'invariant "exact prefix": a frame entry names its term and its predecessor, and both'
+            " are checked"
+        ),
         chosen_from="design",
         likely=("test_members_stop_rather_than_apply_frames_of_another_prefix",),
     ),
@@ -82,8 +93,11 @@ MUTANTS: Final = (
         within="StateChanges.finish_replay_if_done",
         old="self.has_replayed or self._env.applied.index < self._replay_target",
         new="self.has_replayed",
-        slip="the file is there, so it can be opened",
-        breaks="rule 2: no SQL before everything durably committed is in place",
+        slip="the file exists, so it seems ready to open",
+        breaks=(
+            'invariant "replay before SQL": no SQL runs before all durably committed entries are '
+            "replayed"
+        ),
         chosen_from="design",
         likely=("test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it",),
     ),
@@ -93,7 +107,10 @@ MUTANTS: Final = (
         old="await self._driver.store_commit(index)",
         new="",
         slip="a quorum has it, so it cannot be lost",
-        breaks="rule 2: a commit index covering every frame is durable before the first page write",
+        breaks=(
+            'invariant "replay before SQL": a commit index covering every frame is durable before'
+            " the first page write"
+        ),
         chosen_from="design",
         likely=("test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_writes",),
     ),
@@ -103,7 +120,7 @@ MUTANTS: Final = (
         old="commit < base",
         new="commit < base - 1",
         slip="off by one",
-        breaks="rule 2: commit < base refuses to start",
+        breaks='invariant "replay before SQL": commit < base refuses to start',
         chosen_from="design",
         likely=("test_a_commit_index_one_below_the_base_is_refused",),
     ),
@@ -112,8 +129,8 @@ MUTANTS: Final = (
         within="Checkpointer._finish",
         old="run.base",
         new="BaseIndex(self._applied.index, run.hosted.last_write_index, run.hosted.last_metadata)",
-        slip="the newest figures are taken",
-        breaks="rule 3: the base is sampled before the checkpoint",
+        slip="the latest index is used",
+        breaks='invariant "durable base": the base is sampled before the checkpoint',
         chosen_from="design",
         likely=("test_the_base_is_that_of_the_checkpoints_beginning",),
     ),
@@ -132,8 +149,11 @@ MUTANTS: Final = (
         within="WritePipeline._run_next_batch",
         old="self._gates",
         new="0",
-        slip="waiting until nothing is uncommitted is taken to be enough",
-        breaks="rule 17: no batch begins until a snapshot for a member has its base",
+        slip="waiting for all batches to commit seems enough",
+        breaks=(
+            'invariant "no snapshot deadlock": no batch begins until a snapshot for a member has '
+            "its base"
+        ),
         chosen_from="design",
         likely=("test_replica_rules_load", "test_replica_rules_snapshots"),
     ),
@@ -146,7 +166,9 @@ MUTANTS: Final = (
             await self.store_manifest(manifest)
         """,
         slip="two steps in the wrong order",
-        breaks="rule 5: the manifest is durable before the log is trimmed",
+        breaks=(
+            'invariant "manifest before trim": the manifest is durable before the log is trimmed'
+        ),
         chosen_from="design",
         likely=("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes",),
     ),
@@ -162,7 +184,10 @@ MUTANTS: Final = (
             await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
         """,
         slip="two steps in the wrong order",
-        breaks="rule 6: one manifest rename switches; only then the old log goes",
+        breaks=(
+            'invariant "atomic snapshot": one manifest rename switches, and only then is the old '
+            "log removed"
+        ),
         chosen_from="design",
         likely=("test_a_power_cut_while_installing_leaves_the_old_or_the_new_state",),
     ),
@@ -182,8 +207,11 @@ MUTANTS: Final = (
                 await self._store(AppendBatch(hard_state=elected))
             self._acknowledge([message])
         """,
-        slip="the files are here, so the sender may know",
-        breaks="rule 6: a snapshot is acknowledged only after the manifest is durable",
+        slip="the files have arrived, so the sender is acknowledged",
+        breaks=(
+            'invariant "atomic snapshot": a snapshot is acknowledged only after the manifest is '
+            "durable"
+        ),
         chosen_from="design",
         likely=("test_a_slow_installation_is_not_acknowledged_ahead",),
     ),
@@ -206,7 +234,9 @@ MUTANTS: Final = (
         old="incoming.file.fdatasync()",
         new="",
         slip="the digest matched, so the file is right",
-        breaks="rule 6: the new generation's files are durable before the switch",
+        breaks=(
+            'invariant "atomic snapshot": the new generation\'s files are durable before the switch'
+        ),
         chosen_from="design",
         likely=("test_a_power_cut_while_installing_leaves_the_old_or_the_new_state",),
     ),
@@ -216,7 +246,10 @@ MUTANTS: Final = (
         old="file.fdatasync()",
         new="",
         slip="the creation is in the log, so it can be done again",
-        breaks="rule 3: file, fdatasync, directory, and only then the base that makes it valid",
+        breaks=(
+            'invariant "durable base": file, fdatasync, directory, and only then the base that '
+            "makes it valid"
+        ),
         chosen_from="design",
         likely=("test_a_new_database_survives_a_power_cut",),
     ),
@@ -225,8 +258,8 @@ MUTANTS: Final = (
         within="SnapshotSender._copy",
         old="hosted.base_write_index",
         new="hosted.last_write_index",
-        slip="the newest figure is taken",
-        breaks="rule 6: a snapshot stands at exactly one index",
+        slip="the latest value is used",
+        breaks='invariant "atomic snapshot": a snapshot is taken at exactly one index',
         chosen_from="design",
         likely=("test_frames_that_come_while_an_image_is_copied_are_not_in_it",),
     ),
@@ -239,8 +272,11 @@ MUTANTS: Final = (
             for request, value in zip(batch_requests, results):
                 resolve_promise(request.promise, value)
         """,
-        slip="it is executed and proposed, what can go wrong",
-        breaks="rule 4: no answer leaves before Raft has committed what it rests on",
+        slip="the batch is executed and proposed, so its commit seems certain",
+        breaks=(
+            'invariant "respond after commit": no response is sent before Raft has committed what'
+            " it depends on"
+        ),
         chosen_from="design",
         likely=("test_what_an_isolated_leader_executed_is_rolled_back",),
     ),
@@ -249,8 +285,11 @@ MUTANTS: Final = (
         within="WritePipeline._resolve_unchanged",
         old="self._barrier.join(confirmed)",
         new="confirmed(None)",
-        slip="nothing was written, so nothing need be waited for",
-        breaks="rule 4: a request without effect completes a read round begun after it arrived",
+        slip="nothing was written, so there seems to be nothing to wait for",
+        breaks=(
+            'invariant "respond after commit": a request without effect completes a read round '
+            "begun after it arrived"
+        ),
         chosen_from="design",
         likely=("test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived",),
     ),
@@ -260,7 +299,10 @@ MUTANTS: Final = (
         old="error is None and rests_on is not None and (not rests_on.is_resolved)",
         new="rests_on is not None and rests_on.is_resolved and (error is not None)",
         slip="the read round is taken to be enough",
-        breaks="rule 4: an answer waits for the batches below the state it saw",
+        breaks=(
+            'invariant "respond after commit": a response waits for the batches below the state '
+            "that it saw"
+        ),
         chosen_from="design",
         likely=("test_a_read_round_alone_does_not_answer_what_rests_on_an_uncommitted_batch",),
     ),
@@ -269,8 +311,11 @@ MUTANTS: Final = (
         within="WritePipeline.stop",
         old="LeaderChanged()",
         new="NotLeader()",
-        slip="this member does not lead any more, so it says so",
-        breaks="rule 14: unknown is not failed, and never repeated",
+        slip="this member is no longer the leader, so NotLeader seems accurate",
+        breaks=(
+            'invariant "unknown is not failed": an unknown outcome is not reported as a failure, '
+            "and never retried"
+        ),
         chosen_from="design",
         likely=("test_what_an_isolated_leader_executed_is_rolled_back",),
     ),
@@ -280,7 +325,7 @@ MUTANTS: Final = (
         old="rollbacks == self.rollback_count and await self._wait_for_batch(seen[-1])",
         new="rollbacks == self.rollback_count",
         slip="no rollback happened, so what was seen looks good",
-        breaks="rule 4: a gated read waits for the batch it saw",
+        breaks='invariant "respond after commit": a gated read waits for the batch it saw',
         chosen_from="design",
         likely=("test_a_gated_read_never_returns_what_is_rolled_back_later",),
     ),
@@ -289,8 +334,10 @@ MUTANTS: Final = (
         within="HostedDatabase.finish_rollback",
         old="waiter.set_result(False)",
         new="waiter.set_result(True)",
-        slip="whoever waits is released",
-        breaks="rule 4: a rollback fails the wait and the read runs again",
+        slip="all waiters are simply released",
+        breaks=(
+            'invariant "respond after commit": a rollback fails the wait and the read runs again'
+        ),
         chosen_from="design",
         likely=("test_a_gated_read_never_returns_what_is_rolled_back_later",),
     ),
@@ -308,7 +355,7 @@ MUTANTS: Final = (
             changed = outcome.batch
         """,
         slip="a batch gets its number when it is done",
-        breaks="rule 4: the writer takes its number before COMMIT",
+        breaks='invariant "respond after commit": the writer takes its number before COMMIT',
         chosen_from="design",
         likely=("test_a_batch_has_its_number_before_readers_can_see_it",),
     ),
@@ -321,7 +368,7 @@ MUTANTS: Final = (
             under_way.append((self._clock.now_s() + self._timeout_s, done))
         """,
         slip="one round for all saves messages",
-        breaks="Raft 6.4: a round answers only for what arrived before it began",
+        breaks="Raft 6.4: a round confirms only reads that arrived before it began",
         chosen_from="design",
         likely=("test_a_read_waits_for_a_round_begun_after_it_came_and_until_that_is_applied",),
     ),
@@ -356,7 +403,7 @@ MUTANTS: Final = (
         old="term != known.term or vote != known.vote",
         new="term != known.term",
         slip="a new vote comes with a new term",
-        breaks="Raft 5.2: a vote is durable before it is answered",
+        breaks="Raft 5.2: a vote is durable before its response is sent",
         chosen_from="design",
         likely=("test_a_vote_in_a_term_that_was_known_already_survives_a_power_cut",),
     ),

@@ -1,4 +1,4 @@
-"""Breakages of restoring a database from a file."""
+"""Mutants of restoring a database from a file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Breakages by which rqlite's API reports a wrong result."""
+"""Mutants that make rqlite's API report a wrong result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Breakages of what rests on the replica: keys, leases, watches, change feeds."""
+"""Mutants of the services on top of the replica: keys, leases, watches and change feeds."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ MUTANTS: Final = (
         old="store.row_id_bound(target)",
         new="store.row_id_bound(target + 1)",
         slip="off by one",
-        breaks="rule 4: rows are deleted only below the committed compact revision",
+        breaks=(
+            'invariant "respond after commit": rows are deleted only below the committed compact '
+            "revision"
+        ),
         chosen_from="design",
         likely=("test_compaction_keeps_what_was_overwritten_only_after_its_revision",),
     ),
@@ -22,8 +25,11 @@ MUTANTS: Final = (
         within="EtcdStateMachine._require_compacted",
         old="revision > self.compact_revision",
         new="revision > self._compact_revision",
-        slip="the writer looks at its own counter",
-        breaks="rule 4: rows are deleted only below a committed compact revision",
+        slip="the writer uses its own, speculative counter",
+        breaks=(
+            'invariant "respond after commit": rows are deleted only below a committed compact '
+            "revision"
+        ),
         chosen_from="design",
         likely=("test_rows_are_not_deleted_under_a_speculative_compact_revision",),
     ),
@@ -33,7 +39,7 @@ MUTANTS: Final = (
         old="store.row_id_bound(revision)",
         new="store.UNBOUNDED_ID",
         slip="the snapshot is taken to be the state",
-        breaks="rule 4: reads select at the last committed revision",
+        breaks='invariant "respond after commit": reads select at the last committed revision',
         chosen_from="design",
         likely=("test_speculation_is_invisible_until_applied",),
     ),
@@ -43,7 +49,10 @@ MUTANTS: Final = (
         old="now_s + ttl_s + self.grace_period_s",
         new="now_s + ttl_s",
         slip="full TTL seems generous enough",
-        breaks="rule 9: a new leader grants full TTL plus an election timeout",
+        breaks=(
+            'invariant "rebuild derived state": a new leader grants full TTL plus an election '
+            "timeout"
+        ),
         chosen_from="design",
         likely=("test_promotion_gives_full_ttl_and_grace",),
     ),
@@ -52,8 +61,11 @@ MUTANTS: Final = (
         within="Lessor.renew",
         old="entry.is_revoking or now_s >= entry.deadline_s",
         new="now_s >= entry.deadline_s + self.grace_period_s",
-        slip="a little late is not late",
-        breaks="rule 9: once a revoke is queued, keepalives answer 0",
+        slip="a slightly late renewal seems harmless",
+        breaks=(
+            'invariant "rebuild derived state": once a revoke is queued, keepalives return a TTL '
+            "of 0"
+        ),
         chosen_from="design",
         likely=("test_once_expired_a_keepalive_waits_for_the_revoke_and_gets_zero",),
     ),

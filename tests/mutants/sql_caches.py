@@ -1,4 +1,4 @@
-"""Breakages by which SQL returns results from a stale cache."""
+"""Mutants that make SQL return results from a stale cache."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Breakages by which a member decides from stale state, or a snapshot never arrives."""
+"""Mutants that make a member decide from stale state, or keep a snapshot from arriving."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MUTANTS: Final = (
         old="not refusal.MAY_BE_STALE",
         new="True",
         slip="a refusal changes nothing, so it seems to need no quorum",
-        breaks="rule 26: a refusal counts only after a read barrier",
+        breaks='invariant "no stale results": a refusal counts only after a read barrier',
         chosen_from="design",
         likely=_STALE,
     ),
@@ -26,7 +26,10 @@ MUTANTS: Final = (
         old="accepted_term and accepted_term != self._leadership.term",
         new="False",
         slip="the new leader is trusted to authorize the request",
-        breaks="rule 26: a request that a deposed leader authorized does not reach the new one",
+        breaks=(
+            'invariant "no stale results": a request that a deposed leader authorized does not '
+            "reach the new one"
+        ),
         chosen_from="design",
         likely=_STALE,
     ),
@@ -36,7 +39,7 @@ MUTANTS: Final = (
         old="await self._replica.read_barrier()",
         new="",
         slip="the member knows that it leads",
-        breaks="rule 26: a result without a log entry needs a read barrier",
+        breaks='invariant "no stale results": a result without a log entry needs a read barrier',
         chosen_from="design",
         likely=_STALE,
     ),
@@ -66,7 +69,7 @@ MUTANTS: Final = (
         old="self._env.history.first_index_with_member(to)",
         new="self._env.history.latest.index",
         slip="every version of the catalogue is taken for a change of members",
-        breaks="rule 27: a change of the catalogue never restarts a snapshot",
+        breaks='invariant "stable snapshots": a change of the catalogue never restarts a snapshot',
         chosen_from="design",
         likely=_CHURN,
     ),
@@ -76,7 +79,7 @@ MUTANTS: Final = (
         old="self._gates is not None",
         new="False",
         slip="a new database is taken to be idle",
-        breaks="rule 27: a change of the catalogue never restarts a snapshot",
+        breaks='invariant "stable snapshots": a change of the catalogue never restarts a snapshot',
         chosen_from="design",
         likely=("test_a_snapshot_gets_its_base_while_new_databases_are_written_at_once",),
     ),
@@ -86,7 +89,7 @@ MUTANTS: Final = (
         old="self._retention.retention_indexes()",
         new="[]",
         slip="the snapshot has arrived, so its recipient seems to be done",
-        breaks="rule 27: the recipient of a snapshot continues from the log",
+        breaks='invariant "stable snapshots": the recipient of a snapshot continues from the log',
         chosen_from="design",
         likely=("test_a_member_that_installs_slowly_continues_from_the_log",),
     ),

@@ -1,4 +1,4 @@
-"""Breakages by which one SQL statement escapes its limits, or harms the server."""
+"""Mutants that let one SQL statement escape its limits or harm the server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Breakages of what is kept on disk."""
+"""Mutants of the code that stores data on disk."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ MUTANTS: Final = (
         old="not entries and (not must_write)",
         new="not entries",
         slip="a hard state alone seems not worth a write",
-        breaks="term and vote are durable before they are answered",
+        breaks="term and vote are durable before a response is sent",
         chosen_from="design",
         likely=("test_a_power_cut_at_every_operation_keeps_what_was_acknowledged",),
     ),
@@ -53,7 +53,7 @@ MUTANTS: Final = (
         old="HardState(current.term, current.vote, max(current.commit, index))",
         new="HardState(current.term, 0, max(current.commit, index))",
         slip="a fresh log starts with a fresh hard state",
-        breaks="one vote a term, across an installed snapshot too",
+        breaks="one vote per term, also across an installed snapshot",
         chosen_from="design",
         likely=("test_a_power_cut_at_every_operation_keeps_what_was_acknowledged",),
     ),
@@ -82,8 +82,8 @@ MUTANTS: Final = (
         within="_scan_segment",
         old="require_torn_tail(path, data, checksum_seed(header.sequence), at, used)",
         new="",
-        slip="what does not validate at the end of the log is cut off",
-        breaks="rule 12: damage to what was durable refuses to start",
+        slip="an invalid tail of the log is simply truncated",
+        breaks='invariant "refuse damaged files": damage to durable data prevents the start',
         chosen_from="design",
         likely=("test_any_flipped_byte_of_the_log_is_refused_or_harmless",),
     ),
@@ -93,7 +93,7 @@ MUTANTS: Final = (
         old="segment.file.fdatasync()",
         new="",
         slip="the next batch's sync will do",
-        breaks="rule 12: a torn tail never mixes with the batch after it",
+        breaks='invariant "refuse damaged files": a torn tail never mixes with the batch after it',
         chosen_from="design",
         likely=("test_remains_of_a_torn_batch_never_mix_with_the_next_one",),
     ),
@@ -103,7 +103,7 @@ MUTANTS: Final = (
         old="commit > index.last",
         new="commit > index.last and index.last == index.start",
         slip="a log that has entries looks whole",
-        breaks="rule 12: nothing committed goes missing silently",
+        breaks='invariant "refuse damaged files": nothing committed goes missing silently',
         chosen_from="design",
         likely=("test_a_log_that_ends_before_its_commit_index_is_refused",),
     ),
@@ -113,7 +113,9 @@ MUTANTS: Final = (
         old="max(state.commit, manifest.index)",
         new="max(self._index.last, manifest.index)",
         slip="what is on disk was acknowledged, so it looks committed",
-        breaks="rule 2: replay goes up to the durable commit index, no further",
+        breaks=(
+            'invariant "replay before SQL": replay goes up to the durable commit index, no further'
+        ),
         chosen_from="design",
         likely=("test_a_process_killed_without_close_loses_nothing_written",),
     ),
@@ -143,7 +145,7 @@ MUTANTS: Final = (
         old="stored_version > version",
         new="stored_version > version + 1",
         slip="the next version will surely be compatible",
-        breaks="rule 12: a newer format is refused, unchanged",
+        breaks='invariant "refuse damaged files": a newer format is refused, unchanged',
         chosen_from="design",
         likely=("test_a_checksummed_file_of_the_next_version_is_refused",),
     ),
@@ -173,7 +175,10 @@ MUTANTS: Final = (
         old="manifest.index <= index.last and index.term(manifest.index) == manifest.term",
         new="manifest.index <= index.last",
         slip="a log that reaches far enough looks right",
-        breaks="rule 6: a log that contradicts the installed snapshot is begun anew",
+        breaks=(
+            'invariant "atomic snapshot": a log that contradicts the installed snapshot is '
+            "restarted"
+        ),
         chosen_from="code",
         likely=("test_random_operations_with_random_power_cuts_match_the_model",),
     ),
@@ -182,8 +187,8 @@ MUTANTS: Final = (
         within="LogWriter._clean_up",
         old="self._disk.sync_dir(self._directory)",
         new="",
-        slip="what is deleted need not be durable",
-        breaks="segments go oldest first, so that a crash leaves no hole",
+        slip="a deletion does not seem to need a sync",
+        breaks="segments are deleted oldest first, so that a crash leaves no hole",
         chosen_from="code",
         likely=("test_random_operations_with_random_power_cuts_match_the_model",),
     ),
@@ -398,7 +403,7 @@ MUTANTS: Final = (
         within="Checkpointer.wait_for_wal_capacity",
         old="self._databases.primary_wal_capacity.is_set() or self.lacks_space",
         new="self._databases.primary_wal_capacity.is_set()",
-        slip="a checkpoint will make room",
+        slip="a checkpoint will free the space",
         breaks="a drop reaches every member of a full cluster",
         chosen_from="design",
         likely=("test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory",),

@@ -1,4 +1,4 @@
-"""The gate itself, on a project of one line."""
+"""Tests of the mutation gate itself, on a minimal project."""
 
 from __future__ import annotations
 
@@ -101,13 +101,15 @@ def test_a_place_is_found_by_its_name_and_its_syntax(
     ("within", "old"),
     [("Shop.sell", "count > 4"), ("Shop", "return count"), ("Shop.buy", "count"), ("ell", "count")],
 )
-def test_what_is_not_there_exactly_once_is_refused(project: Path, within: str, old: str) -> None:
+def test_code_that_does_not_occur_exactly_once_is_refused(
+    project: Path, within: str, old: str
+) -> None:
     (project / "dqlite_py/raft/sums.py").write_text(MODULE)
     with pytest.raises(NotApplicable):
         Sources(project).broken_by(mutant("x", old=old, within=within))
 
 
-def test_what_the_tables_name_and_is_not_there_is_told(project: Path) -> None:
+def test_names_in_the_tables_that_do_not_exist_are_reported(project: Path) -> None:
     (project / "dqlite_py/raft/DESIGN.md").write_text(
         "| invariant | why |\n|---|---|\n| four is four | so |\n| five is five | so |\n"
     )

@@ -43,7 +43,10 @@ def released() -> Iterator[dict[str, Any]]:
     """The globals of the released module, whose errors must not replace today's on the wire."""
     registry = dict(DqliteError.registry)
     DqliteError.registry.clear()
-    module = runpy.run_path(str(source(SECOND) / "dqlite_py/sql/keys.py"))
+    with pytest.MonkeyPatch.context() as patch:
+        # The released module imports this name for its annotations.
+        patch.setattr("dqlite_py.replica.contract.Session", object, raising=False)
+        module = runpy.run_path(str(source(SECOND) / "dqlite_py/sql/keys.py"))
     DqliteError.registry.update(registry)
     module["find"].__globals__["KEPT_ENTRIES"] = KEPT_ENTRIES
     yield module
