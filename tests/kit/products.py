@@ -18,7 +18,7 @@ READY_TEXT = b"ready to serve client requests"
 
 @dataclass(frozen=True)
 class Address:
-    """One member's directory and ports. It advertises ``peer_port``, and binds ``real_peer_port``."""
+    """A member's directory and ports. It advertises ``peer_port`` but binds ``real_peer_port``."""
 
     name: str
     directory: Path
