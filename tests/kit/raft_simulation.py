@@ -1,7 +1,7 @@
-"""Raft members on a hostile network and with crashes, all chosen by one seed.
+"""A randomized simulation of Raft cores with network faults and crashes, driven by one seed.
 
-After every step the safety properties of Raft are checked (dissertation figure 3.2): one leader a
-term, matching logs, complete leaders, equal state machines; and that no read point is stale.
+After every step it checks Raft's safety properties (dissertation figure 3.2): election safety, log
+matching, leader completeness and state machine safety. It also checks that no read index is stale.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ _MAX_IN_NETWORK = 400
 
 
 class Simulation:
-    """``members`` of which the first ``voters`` vote at first; membership then changes freely.
+    """A cluster of ``members``, of which the first ``voters`` are the initial voters.
 
-    Not if there is a member that only stands in.
+    The membership then changes at random, unless one member is a witness.
     """
 
     def __init__(self, seed: int, *, members: int = 5, voters: int = 3, stand_in: int = 0) -> None:
@@ -121,7 +121,7 @@ class Simulation:
             action()
 
     def calm(self, rounds: int = 400) -> None:
-        """End all trouble and let the members agree; checks that the cluster is still alive."""
+        """Stop all faults and let the members converge, which checks the cluster's liveness."""
         self._heal()
         for member in self.members.values():
             member.node.adapt_to_latency(10, is_low_latency=True)
@@ -151,7 +151,7 @@ class Simulation:
     def _any(self) -> SimulatedMember:
         return self.random.choice(self._all())
 
-    # Trouble
+    # Faults
 
     def _cut(self) -> None:
         self.partition = {member: self.random.randrange(2) for member in self.members}
@@ -169,7 +169,7 @@ class Simulation:
             self.network.append(self.random.choice(self.network))
 
     def _crash(self) -> None:
-        """Lose everything that was not written; sometimes part of what was being written too."""
+        """Crash a member, which loses a random suffix of its unfinished writes."""
         member = self._any()
         for _ in range(self.random.randrange(len(member.append_work) + 1)):
             self._store(member, member.append_work.pop(0))
@@ -288,7 +288,7 @@ class Simulation:
         self._apply(self._any())
 
     def _work(self, member: SimulatedMember) -> None:
-        """Take out a member's Ready, queue its work, and check what became visible."""
+        """Process a member's Ready: queue its work, and check what became visible."""
         node = member.node
         while node.has_ready():
             ready = node.ready(writes_first=self.random.random() < 0.5)
@@ -310,7 +310,7 @@ class Simulation:
         self.highest_commit = max(self.highest_commit, node.commit)
 
     def _check_leader(self, member: SimulatedMember) -> None:
-        """Election safety, and leader completeness when a term begins."""
+        """Check election safety, and leader completeness at the start of a term."""
         node = member.node
         known = self.leaders.setdefault(node.term, member.id)
         assert known == member.id, f"{known} and {member.id} lead term {node.term}"
@@ -350,7 +350,7 @@ class Simulation:
     def _check_matching(
         self, entries: tuple[Entry, ...], entry: Entry, storage: SimulatedStorage
     ) -> None:
-        """Log matching: the same term and index mean the same entry and the same predecessor."""
+        """Check log matching: the same term and index imply the same entry and predecessor."""
         if entry.index > entries[0].index:
             before = entries[entry.index - entries[0].index - 1].term
         elif entry.index - 1 >= storage.first_index() - 1:
@@ -377,7 +377,7 @@ class Simulation:
         self._respond(member, message)
 
     def _apply_entry(self, member: SimulatedMember, entry: Entry) -> None:
-        """State-machine safety: every member applies the same entry at an index."""
+        """Apply an entry, checking that every member applies the same one at its index."""
         if entry.index <= member.applied:
             return  # a snapshot installed meanwhile contains it
         assert entry.index == member.applied + 1, f"{member.id} skips to {entry.index}"
