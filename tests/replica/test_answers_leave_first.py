@@ -1,4 +1,4 @@
-"""When a leader has answered its clients, everything else waits until the answers have left."""
+"""The driver defers its other work until a leader's responses have been sent to the clients."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from dqlite_py.replica.consensus.driver import RaftDriver
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 
-TURNS = 3  # the answer leaves at the end of this one, or of the next two if a task writes it
+TURNS = 3  # event loop iterations until a response is written, at most
 
 
 class Core:
-    """A core that has committed an entry; ``unwritten`` others are not on the disk yet."""
+    """A fake Raft core with one committed entry, and ``unwritten`` entries not yet on disk."""
 
     role, term, commit, has_unsent_commit = Role.LEADER, 1, 1, False
     configuration = SimpleNamespace(voters=SimpleNamespace(ids=(1,)))
@@ -36,7 +36,7 @@ class Core:
         self.writes = list(writes)
 
     def step(self, message: Message) -> None:
-        """Take note of nothing: the entry is committed already."""
+        """Ignore the message: the entry is already committed."""
 
     def has_ready(self) -> bool:
         return bool(self.writes) or not self.asked
@@ -48,7 +48,7 @@ class Core:
 
 
 def drive(core: Any, around: Any, log_worker: Any = None) -> RaftDriver:
-    """Run ``core``; ``around`` is everybody to whom its outputs go."""
+    """Return a driver for ``core`` that sends all of its outputs to the fake ``around``."""
     storage: Any = SimpleNamespace(
         initial_state=lambda: (HardState(), None),
         first_index=lambda: 1,
@@ -61,12 +61,12 @@ def drive(core: Any, around: Any, log_worker: Any = None) -> RaftDriver:
 
 
 @pytest.mark.parametrize(("unwritten", "turns"), [(0, TURNS), (1, 0)])
-def test_outputs_of_the_core_wait_for_answers_unless_the_log_is_to_be_written(
+def test_outputs_are_deferred_after_responses_unless_the_log_needs_a_write(
     unwritten: int, turns: int
 ) -> None:
     async def main() -> None:
         core: Any = Core(unwritten)
-        given: list[int] = [1]  # answers that are still to be given
+        given: list[int] = [1]  # responses that are still to be sent
         around: Any = SimpleNamespace(
             fail=pytest.fail,
             flush=lambda: None,
@@ -86,7 +86,7 @@ def test_outputs_of_the_core_wait_for_answers_unless_the_log_is_to_be_written(
     run_virtual(main)
 
 
-def test_entries_that_waited_for_a_write_are_written_as_soon_as_it_has_ended() -> None:
+def test_queued_entries_are_written_as_soon_as_the_previous_write_ends() -> None:
     async def main() -> None:
         first, second = [
             Message(MessageKind.STORAGE_APPEND, LOCAL_APPEND_THREAD, entries=(Entry(1, index),))
@@ -110,7 +110,7 @@ def test_entries_that_waited_for_a_write_are_written_as_soon_as_it_has_ended() -
         driver.step(Message(MessageKind.APP_RESP))
         driver.process_outputs()
         assert len(writes) == 1
-        writes[0].set_result(object())  # what it holds is committed thereby, and answered
+        writes[0].set_result(object())  # this commits its entry and resolves its requests
         await asyncio.sleep(0)
         assert len(writes) == 2
 

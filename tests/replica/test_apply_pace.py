@@ -1,4 +1,4 @@
-"""When a follower applies what is committed."""
+"""Batching of committed entries on a follower before they are applied."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def committed(index: int) -> Message:
 
 
 class Held:
-    """A pace that notes what it hands over."""
+    """An ``ApplyBatcher`` that records the indexes of the entries that it submits."""
 
     def __init__(self) -> None:
         self.applied = AppliedIndex(0)
@@ -45,7 +45,7 @@ class Held:
         self.handed += [entry.index for entry in message.entries]
 
 
-def test_entries_wait_for_company_while_more_is_coming_but_not_long() -> None:
+def test_entries_are_held_briefly_while_more_are_expected() -> None:
     async def main() -> None:
         held = Held()
         held.pace.add([committed(1)], more_expected=True)
@@ -58,7 +58,7 @@ def test_entries_wait_for_company_while_more_is_coming_but_not_long() -> None:
     run_virtual(main)
 
 
-def test_the_last_entries_are_applied_at_once_after_those_before_them() -> None:
+def test_the_last_entry_flushes_the_held_ones_in_order() -> None:
     async def main() -> None:
         held = Held()
         held.pace.add([committed(1)], more_expected=True)
@@ -68,7 +68,7 @@ def test_the_last_entries_are_applied_at_once_after_those_before_them() -> None:
     run_virtual(main)
 
 
-def test_nothing_is_held_from_somebody_who_waits_for_it() -> None:
+def test_a_waiter_for_the_applied_index_flushes_held_entries() -> None:
     async def main() -> None:
         held = Held()
         held.pace.add([committed(1)], more_expected=True)
@@ -80,7 +80,7 @@ def test_nothing_is_held_from_somebody_who_waits_for_it() -> None:
     run_virtual(main)
 
 
-def test_a_replica_that_stops_applies_no_more() -> None:
+def test_a_stopped_batcher_applies_nothing() -> None:
     async def main() -> None:
         held = Held()
         held.pace.add([committed(1)], more_expected=True)
@@ -92,7 +92,7 @@ def test_a_replica_that_stops_applies_no_more() -> None:
 
 
 class Core:
-    """A core of which ``ready`` is nearly all that is asked."""
+    """A fake Raft core that returns the given Ready values in order."""
 
     def __init__(self, role: Role, last_index: int, *ready: Ready) -> None:
         self.role = role
@@ -116,12 +116,14 @@ class Core:
     ("role", "kind", "last_index", "waits"),
     [
         (Role.FOLLOWER, EntryKind.NORMAL, 2, True),
-        (Role.FOLLOWER, EntryKind.NORMAL, 1, False),  # a lone one: watchers hear of it at once
-        (Role.FOLLOWER, EntryKind.CONF_CHANGE, 2, False),  # or it could not become the leader
+        (Role.FOLLOWER, EntryKind.NORMAL, 1, False),  # a single entry is not delayed
+        (Role.FOLLOWER, EntryKind.CONF_CHANGE, 2, False),  # a delay would prevent a campaign
         (Role.LEADER, EntryKind.NORMAL, 2, False),
     ],
 )
-def test_who_waits_for_company(role: Role, kind: EntryKind, last_index: int, waits: bool) -> None:
+def test_only_a_follower_that_expects_more_entries_delays_applying(
+    role: Role, kind: EntryKind, last_index: int, waits: bool
+) -> None:
     async def main() -> None:
         entry = Entry(1, 1, kind)
         apply = Message(MessageKind.STORAGE_APPLY, to=LOCAL_APPLY_THREAD, entries=(entry,))

@@ -111,7 +111,7 @@ def test_clocks_that_all_disagree_are_named(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_old_readings_expire_on_a_member_that_is_cut_off(tmp_path: Path) -> None:
+def test_old_readings_expire_on_a_partitioned_member(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = cluster.members[0]
         isolate(cluster, member)

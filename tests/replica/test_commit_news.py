@@ -1,4 +1,4 @@
-"""A commit index waits for an entry that tells it too, unless it came alone."""
+"""Commit notifications wait for an append to carry them, unless the leader is idle."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LONG_S = 1.0
 def told_at(
     scene: Callable[[CommitNotifier], Awaitable[None]], start_s: float | None = None
 ) -> list[float]:
-    """Play a scene; return when, since its begin, followers were told."""
+    """Run a scenario, and return the times since its start at which followers were notified."""
 
     async def main() -> list[float]:
         loop = asyncio.get_running_loop()
@@ -32,7 +32,7 @@ def told_at(
     return run_virtual(main) if start_s is None else run_virtual(main, start_s=start_s)
 
 
-def test_what_came_alone_is_told_at_once() -> None:
+def test_an_isolated_commit_is_sent_immediately() -> None:
     async def scene(news: CommitNotifier) -> None:
         news.schedule_notification()
         await asyncio.sleep(DELAY_S * 2)
@@ -43,20 +43,20 @@ def test_what_came_alone_is_told_at_once() -> None:
     assert DELAY_S * 2 <= second_s < DELAY_S * 2.1
 
 
-def test_what_follows_another_waits_for_an_entry_but_not_long() -> None:
+def test_a_commit_soon_after_another_is_delayed_briefly() -> None:
     async def scene(news: CommitNotifier) -> None:
         news.schedule_notification()
         await asyncio.sleep(DELAY_S / 2)
         news.schedule_notification()
         await asyncio.sleep(DELAY_S / 2)
-        news.schedule_notification()  # newer news does not make it wait longer
+        news.schedule_notification()  # a newer commit does not extend the delay
 
     first_s, second_s = told_at(scene)
     assert first_s == 0.0
     assert DELAY_S * 1.5 <= second_s < DELAY_S * 1.6
 
 
-def test_an_entry_brings_the_news_instead() -> None:
+def test_an_append_replaces_the_notification() -> None:
     async def scene(news: CommitNotifier) -> None:
         for _ in range(10):
             news.schedule_notification()
@@ -66,7 +66,7 @@ def test_an_entry_brings_the_news_instead() -> None:
     assert told_at(scene) == [0.0]
 
 
-def test_news_after_an_entry_has_its_whole_delay() -> None:
+def test_a_commit_after_an_append_gets_the_full_delay() -> None:
     async def scene(news: CommitNotifier) -> None:
         news.schedule_notification()
         await asyncio.sleep(DELAY_S * 0.5)
@@ -79,7 +79,7 @@ def test_news_after_an_entry_has_its_whole_delay() -> None:
     assert DELAY_S * 2.3 <= second_s < DELAY_S * 2.4
 
 
-def test_nothing_is_told_after_the_end() -> None:
+def test_no_notification_is_sent_after_stop() -> None:
     async def scene(news: CommitNotifier) -> None:
         news.schedule_notification()
         news.schedule_notification()
@@ -88,8 +88,8 @@ def test_nothing_is_told_after_the_end() -> None:
     assert told_at(scene) == [0.0]
 
 
-def test_no_moment_of_the_clock_keeps_the_timer_firing() -> None:
-    # At such a moment adding the delay and taking it away again gives an earlier one.
+def test_float_rounding_does_not_make_the_timer_fire_forever() -> None:
+    # At such a time, adding the delay and subtracting it again gives an earlier time.
     moments = (random.Random(number).uniform(0.0, 100.0) for number in range(100_000))
     start_s = next(at_s for at_s in moments if (at_s + DELAY_S) - DELAY_S < at_s)
 
@@ -100,10 +100,10 @@ def test_no_moment_of_the_clock_keeps_the_timer_firing() -> None:
     assert len(told_at(scene, start_s)) == 2
 
 
-def test_nobody_who_writes_or_reads_through_a_follower_waits_for_it(tmp_path: Path) -> None:
+def test_requests_through_a_follower_do_not_wait_for_the_delay(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         follower = others_than(cluster, leader_of(cluster))[0]
-        async with asyncio.timeout(20 * SMALL_LIMITS.tick_interval_s / 2):  # heartbeats tell too
+        async with asyncio.timeout(20 * SMALL_LIMITS.tick_interval_s / 2):  # faster than heartbeats
             for _ in range(20):
                 await put(follower, b"k")
                 assert await get(follower, b"k", serializable=True) == b"x"
@@ -113,10 +113,10 @@ def test_nobody_who_writes_or_reads_through_a_follower_waits_for_it(tmp_path: Pa
     play(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
 
 
-def test_who_reads_through_a_follower_does_not_wait_for_what_it_has_not_acknowledged(
+def test_a_follower_read_does_not_wait_for_a_commit_that_it_has_not_acknowledged(
     tmp_path: Path,
 ) -> None:
-    """Its ack was under way when the others committed; the heartbeat could not tell it then."""
+    """The follower's acknowledgement is still in flight, so heartbeats cannot carry the commit."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

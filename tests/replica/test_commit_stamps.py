@@ -1,4 +1,4 @@
-"""Entries carry their commit time (rule 28), and the log is readable by an archiver."""
+"""Commit time stamps (invariant "monotonic commit time"), and the log archiver's interface."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def stamped_write(cluster: SimCluster) -> CommitStamp:
 
 
 def current(error_s: float = 0.0, *, is_stepped: bool = False) -> tuple[object, ...]:
-    """Return what equals a reliable stamp that was just made by clocks with this error."""
+    """Return the expected value of a reliable stamp just made by clocks with this error."""
     return pytest.approx(true_s() + error_s, abs=0.1), True, is_stepped
 
 
@@ -200,7 +200,7 @@ def test_the_last_stamp_survives_a_restart_with_an_empty_log(tmp_path: Path) -> 
         await member.replica.checkpoint()
         assert member.log.first_index() > member.log.last_index()
         await member.crash()
-        await member.start()  # with the right time again
+        await member.start()  # with the correct time
         assert await write(cluster) == current(is_stepped=True)
 
     play(tmp_path, scene, size=1, limits=WITHOUT_TAIL)
@@ -235,7 +235,7 @@ def test_stamps_begin_when_the_downgrade_window_has_passed(tmp_path: Path) -> No
     play(tmp_path, scene, limits=WITH_WINDOW, kind=StartsMixed)
 
 
-def test_an_older_joiner_sees_no_stamp_and_gets_a_window_of_its_own(tmp_path: Path) -> None:
+def test_an_older_joiner_sees_no_stamp_and_starts_a_new_downgrade_window(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         assert await write(cluster) == current()
         joiner = await join(cluster, leader_of(cluster), OlderJoiner)
@@ -327,7 +327,7 @@ def test_stamps_stay_true_while_a_minority_of_the_clocks_jumps(tmp_path: Path, s
 
 
 # --- reading the log ------------------------------------------------------------------------------
-def test_reading_the_log_holds_nothing_but_a_hold_does_even_across_a_restart(
+def test_only_an_explicit_hold_retains_the_log_even_across_a_restart(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:

@@ -1,4 +1,4 @@
-"""Log writes run on the spot only while the disk proves quick and the write is small."""
+"""Log writes run inline only if they are small and the disk is measurably fast."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LIMITS = ReplicaLimits(max_inline_log_write_bytes=1000, max_inline_log_write_s=0
 
 
 class Site:
-    """A disk whose writes take ``write_s``, and a worker that notes how it was asked."""
+    """A fake log whose writes take ``write_s``, and a worker that records where each one ran."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -55,23 +55,23 @@ class Site:
         assert await self.pace.write([batch]) == [batch]
 
 
-PROVED = [10] * 50  # quick writes, as many as a disk needs to be called quick
+PROVED = [10] * 50  # enough fast writes for the disk to count as fast
 
 
-def test_a_disk_must_prove_quick_first() -> None:
+def test_writes_run_on_the_thread_until_the_disk_has_proved_fast() -> None:
     asked = Site().writes(*PROVED)
     proving = asked.count("thread")
     assert 20 < proving < 50
     assert asked == ["thread"] * proving + ["spot"] * (50 - proving)
 
 
-def test_large_writes_never_run_on_the_spot() -> None:
+def test_large_writes_never_run_inline() -> None:
     site = Site()
     site.writes(*PROVED)
     assert site.writes(1000, 1001, 1000) == ["spot", "thread", "spot"]
 
 
-def test_a_slow_write_now_and_then_changes_nothing() -> None:
+def test_an_occasional_slow_write_changes_nothing() -> None:
     site = Site()
     site.writes(*PROVED)
     for _ in range(5):
@@ -92,7 +92,7 @@ def test_one_very_slow_write_sends_the_next_ones_to_the_thread() -> None:
     assert asked[-1] == "spot"
 
 
-def test_a_disk_that_becomes_slow_holds_nobody_up_for_long() -> None:
+def test_a_disk_that_becomes_slow_soon_stops_blocking_the_event_loop() -> None:
     site = Site()
     site.writes(*PROVED)
     site.write_s = 0.005

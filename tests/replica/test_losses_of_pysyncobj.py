@@ -1,9 +1,9 @@
-"""Losses found in pysyncobj (docs/decisions/0001), staged against whole replicas: the protocol.
+"""Protocol faults that lose data in pysyncobj (docs/decisions/0001), replayed on whole replicas.
 
-Each scene builds the situation in which that library loses an acknowledged write or answers an old
-value, and says what must happen here instead. Numbers are those of the table in the decision. What
-is lost on disk is in ``test_losses_of_pysyncobj_on_disk.py``, what goes wrong between two members
-in ``tests/peers`` and ``tests/integration`` under the same name.
+Each scenario builds the situation in which that library loses an acknowledged write or returns a
+stale value, and asserts what must happen here instead. The numbers are those of the table in the
+decision. Faults on disk are in ``test_losses_of_pysyncobj_on_disk.py``. Faults between two members
+are in the files with this name in ``tests/peers`` and ``tests/integration``.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from tests.kit.sim_scenes import (
 
 
 def receive(member: SimReplica, *messages: Message) -> None:
-    """Let ``member`` hear messages as if its transport had just read them."""
+    """Deliver messages to ``member`` as if its transport had just read them."""
     for message in messages:
         member.peers.on_message(message)
 
 
 def record_received(member: SimReplica, *kinds: MessageKind) -> list[Message]:
-    """Return a list that all messages of these kinds are put into before they are handled."""
+    """Return a list that records every message of these kinds that ``member`` receives."""
     driver, heard = member.driver, []
     step = driver.step
 
@@ -53,7 +53,7 @@ def record_received(member: SimReplica, *kinds: MessageKind) -> list[Message]:
 
 
 def lose_first(member: SimReplica, kind: MessageKind) -> list[Message]:
-    """Let the next message of this kind with entries get lost; return the list it is put into."""
+    """Drop the next message of this kind that has entries; return a list that records it."""
     driver, lost = member.driver, []
     step = driver.step
 
@@ -68,7 +68,7 @@ def lose_first(member: SimReplica, kind: MessageKind) -> list[Message]:
 
 
 def keep_ignorant_of_commits(member: SimReplica) -> None:
-    """From now on the commit indexes in messages to ``member`` are those it knows already."""
+    """Hide all further progress of the commit index from ``member``."""
     driver, known = member.driver, member.commit_index
     step = driver.step
     driver.step = lambda message: step(  # type: ignore[method-assign]
@@ -90,7 +90,7 @@ async def another_leader(cluster: SimCluster, old: SimReplica) -> SimReplica:
 
 
 def lose_what_is_under_way(cluster: SimCluster) -> None:
-    """Break every connection over a link that is cut, with all that waits in it."""
+    """Close every connection across the partition, and discard its unsent data."""
     for stream in cluster.network.streams():
         if not cluster.network.passes(stream.owner, stream.remote):
             stream._outgoing.clear()
@@ -102,12 +102,14 @@ def known_not_to_have_happened(outcome: Any) -> bool:
     return isinstance(outcome, OutcomeUnknown | RequestRefused)
 
 
-def test_p1_a_snapshot_on_its_way_commits_nothing_of_an_old_leaders_own(tmp_path: Path) -> None:
-    """There: the first chunk carries the sender's commit index, and the receiver takes it for its
-    own log: it applies its conflicting tail and reports success.
+def test_p1_an_incoming_snapshot_does_not_commit_an_old_leaders_conflicting_tail(
+    tmp_path: Path,
+) -> None:
+    """In pysyncobj, the first chunk carries the sender's commit index, and the receiver applies it
+    to its own log: it applies its conflicting tail and reports success.
 
-    Here: while the files arrive the old leader's commit index stays, its clients are not told that
-    anything happened, and nobody ever has the writes.
+    Here the old leader's commit index is unchanged while the files arrive, its clients see no
+    success, and no member ever has the writes.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -141,12 +143,12 @@ def test_p1_a_snapshot_on_its_way_commits_nothing_of_an_old_leaders_own(tmp_path
     play(tmp_path, scene)
 
 
-def test_p2_a_second_refusal_and_old_appends_take_nothing_back(tmp_path: Path) -> None:
-    """There: of several refusals under way each makes the leader send everything again, and the
-    follower cuts its log at the first entry of it, below what it has acknowledged.
+def test_p2_duplicate_rejections_and_old_appends_do_not_truncate_the_log(tmp_path: Path) -> None:
+    """In pysyncobj, each of several rejections in flight makes the leader resend everything, and
+    the follower truncates its log below what it has acknowledged.
 
-    Here: late refusals do not move the leader back, entries that are known already are left as they
-    are, and the follower that acknowledged keeps the writes when the leader dies.
+    Here late rejections do not move the leader back, known entries are left unchanged, and the
+    follower keeps the acknowledged writes when the leader dies.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -161,7 +163,7 @@ def test_p2_a_second_refusal_and_old_appends_take_nothing_back(tmp_path: Path) -
         writing = asyncio.create_task(put(leader, b"w0", bytes(40_000)))
         await cluster.wait_for(lambda: appends, "the append that is lost")
         for _ in range(3):
-            lengthen(leader, 1)  # sent before the first refusal is back
+            lengthen(leader, 1)  # sent before the first rejection returns
             await asyncio.sleep(0)
         await writing
         for number in range(1, 4):
@@ -171,10 +173,10 @@ def test_p2_a_second_refusal_and_old_appends_take_nothing_back(tmp_path: Path) -
         assert leader.match_of(follower.number) == last
         refused = [m for m in refusals if m.reject and m.from_ == follower.number]
         assert len(refused) > 1
-        receive(leader, *refused)  # the same answers, late
+        receive(leader, *refused)  # the same responses, delivered late
         assert leader.match_of(follower.number) == last
         assert follower.commit_index == appends[0].index < last - 3
-        receive(follower, appends[0])  # and the first of what a leader sent back would send again
+        receive(follower, appends[0])  # the append that a rewound leader would resend
         assert follower.last_index == last
         await leader.crash()
         await follower.crash()
@@ -191,7 +193,7 @@ def test_p2_a_second_refusal_and_old_appends_take_nothing_back(tmp_path: Path) -
 async def acknowledgements(
     cluster: SimCluster, leader: SimReplica, follower: SimReplica
 ) -> list[Message]:
-    """Let these two be alone, and return what the follower answers to ten entries."""
+    """Partition these two members from the rest; return the follower's responses to ten entries."""
     pair = [leader.name, follower.name]
     cluster.network.partition(pair, [m.name for m in cluster.members if m.name not in pair])
     heard = record_received(leader, MessageKind.APP_RESP)
@@ -203,10 +205,13 @@ async def acknowledgements(
 
 
 def test_p3_an_acknowledgement_of_an_earlier_term_commits_nothing(tmp_path: Path) -> None:
-    """There: an acknowledgement names no term, so one of term 1 that took long counts for other
-    entries in term 3, when its receiver leads again: a write on two of five is answered.
+    """In pysyncobj, an acknowledgement has no term.
 
-    Here: it is ignored; the write is not answered, and nothing that was is lost with both holders.
+    A delayed one from term 1 therefore counts for other entries in term 3, and a write on two of
+    five members is acknowledged.
+
+    Here it is ignored. The write is not acknowledged, and no acknowledged write is lost when both
+    of its holders fail.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -248,10 +253,11 @@ def test_p3_an_acknowledgement_of_an_earlier_term_commits_nothing(tmp_path: Path
 
 
 def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path: Path) -> None:
-    """There: the acceptor keeps the old socket beside the new one, so appends that were delayed on
-    it arrive after newer ones and cut the follower's log below what it has acknowledged.
+    """In pysyncobj, the acceptor keeps the old socket open next to the new one.
 
-    Here: a new connection ends the old one; what still arrives there reaches nobody.
+    Delayed appends then arrive after newer ones, and truncate the log below what was acknowledged.
+
+    Here a new connection closes the old one, and data that still arrives on that is ignored.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -265,9 +271,9 @@ def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path:
         ]
         held = record_received(follower, MessageKind.APP)
         for end in ends:
-            end._rng = NothingSurvives()  # closing it loses nothing of what is under way
+            end._rng = NothingSurvives()  # closing it loses no data in flight
             end.hold()
-        await put(leader, b"b")  # with the third member; the append for this one is stuck
+        await put(leader, b"b")  # commits with the third member; this one's append is stuck
         assert not [m for m in held if m.entries]
         assert any(end._outgoing for end in ends)
         replaced = follower.transport.counters.connections_replaced
@@ -293,11 +299,11 @@ def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path:
     play(tmp_path, scene)
 
 
-def test_p8_a_leader_that_is_cut_off_answers_no_old_value(tmp_path: Path) -> None:
-    """There: reads are local, and a leader that is cut off answers old values for 27 s.
+def test_p8_a_partitioned_leader_returns_no_stale_value(tmp_path: Path) -> None:
+    """In pysyncobj, reads are local, and a partitioned leader returns stale values for 27 s.
 
-    Here: a read is answered after a round that a quorum confirms. The leader's clock stands still
-    in this scene, so that it never finds out by itself that it is alone.
+    Here a read waits for a ReadIndex round that a quorum confirms. The leader's clock is stopped in
+    this scenario, so that it never notices the partition by itself.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -308,7 +314,7 @@ def test_p8_a_leader_that_is_cut_off_answers_no_old_value(tmp_path: Path) -> Non
         new = await another_leader(cluster, old)
         await put(new, b"k", b"v2")
         assert old.raw.role is Role.LEADER
-        assert await get(old, b"k", serializable=True) == b"v1"  # what it has, for who wants that
+        assert await get(old, b"k", serializable=True) == b"v1"  # a local read may be stale
         reading = asyncio.create_task(outcome_of(get(old, b"k")))
         for _ in range(60):
             await asyncio.sleep(0.5)
@@ -325,7 +331,7 @@ def test_p8_a_leader_that_is_cut_off_answers_no_old_value(tmp_path: Path) -> Non
 
 
 def fail_to_switch(member: SimReplica) -> list[str]:
-    """Let the last step of installing a snapshot fail; return the list of such failures."""
+    """Make the last step of installing a snapshot fail; return a list that records failures."""
     failures: list[str] = []
 
     def fault(operation: str, path: str) -> OSError | None:
@@ -338,20 +344,19 @@ def fail_to_switch(member: SimReplica) -> list[str]:
     return failures
 
 
-def test_p11_a_snapshot_that_fails_is_no_acknowledgement_of_an_old_tail(tmp_path: Path) -> None:
-    """There: a snapshot that can not be loaded is acknowledged with the last index of the log that
-    it should have replaced; the leader takes an old tail for a copy and answers a write that it
-    alone has.
+def test_p11_a_failed_snapshot_does_not_acknowledge_an_old_tail(tmp_path: Path) -> None:
+    """In pysyncobj, a snapshot that cannot be loaded is acknowledged with the last index of the old
+    log. The leader counts the old tail as a copy, and acknowledges a write that only it has.
 
-    Here: the member stops and acknowledges nothing, the write is committed only when the member has
-    come back and has it, and then it is there without the leader.
+    Here the member stops and acknowledges nothing. The write commits only when the member has
+    restarted and stored it, and then survives the loss of the leader.
     """
 
     async def scene(cluster: SimCluster) -> None:
         stale = leader_of(cluster)
         await put(stale, b"before")
         isolate(cluster, stale)
-        lengthen(stale, 200)  # longer than all that the others will ever write
+        lengthen(stale, 200)  # longer than everything that the other members will write
         new = await another_leader(cluster, stale)
         (third,) = [m for m in others_than(cluster, new) if m is not stale]
         await put_many(new, "k", 60)

@@ -1,4 +1,4 @@
-"""Losses found in pysyncobj (docs/decisions/0001), staged against whole replicas: on disk."""
+"""Disk faults that lose data in pysyncobj (docs/decisions/0001), replayed on whole replicas."""
 
 from __future__ import annotations
 
@@ -36,9 +36,10 @@ async def lose_power(member: SimReplica) -> None:
 
 
 def compact_with_cut(folder: Path, number: int | None) -> list[str]:
-    """Cut a follower's power at one operation of compaction; return what it did to its disk.
+    """Cut a follower's power at one disk operation of a log trim; return its disk operations.
 
-    The follower is one of the two that have the newest writes; afterwards the other dies.
+    The follower is one of two members that have the newest writes. The other one crashes
+    afterwards.
     """
     folder.mkdir()
     done: list[str] = []
@@ -70,11 +71,13 @@ def compact_with_cut(folder: Path, number: int | None) -> list[str]:
 
 
 def test_p4_power_lost_anywhere_in_a_compaction_keeps_every_entry(tmp_path: Path) -> None:
-    """There: compaction empties the journal and writes it anew in place; kill -9 inside it loses
-    acknowledged entries, 20 times out of 20.
+    """In pysyncobj, compaction empties the journal and rewrites it in place.
 
-    Here: nothing is changed in place. Segments are removed whole, after the databases and the new
-    start of the log are durable. Losing power is worse than kill -9: unsynced writes go as well.
+    A kill -9 during that loses acknowledged entries, 20 times out of 20.
+
+    Here nothing is changed in place. Whole segments are deleted after the databases and the new
+    start of the log are durable. A power loss is a harder test than kill -9, since it also loses
+    unsynced writes.
     """
     done = compact_with_cut(tmp_path / "whole", None)
     first_removal = next(i for i, line in enumerate(done) if line.startswith("unlink"))
@@ -84,7 +87,7 @@ def test_p4_power_lost_anywhere_in_a_compaction_keeps_every_entry(tmp_path: Path
 
 
 def cut_power_with_the_first_vote(pair: list[SimReplica]) -> list[Message]:
-    """Let who votes for the other write nothing after its vote has arrived; return that vote."""
+    """Cut the voter's power as soon as the candidate receives its vote; return a list of votes."""
     granted: list[Message] = []
 
     def watch(candidate: SimReplica, voter: SimReplica) -> None:
@@ -105,10 +108,12 @@ def cut_power_with_the_first_vote(pair: list[SimReplica]) -> list[Message]:
 
 
 def test_p5_a_vote_survives_a_power_cut_so_a_term_has_one_leader(tmp_path: Path) -> None:
-    """There: nothing is ever synced; a member that loses power votes a second time in a term, two
-    leaders of that term answer different writes at one index.
+    """In pysyncobj, nothing is ever synced.
 
-    Here: the vote is durable before it is sent, and the second candidate is refused.
+    A member that loses power votes twice in a term, and two leaders of that term acknowledge
+    different writes at one index.
+
+    Here the vote is durable before it is sent, and the second candidate is refused.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -142,10 +147,10 @@ def test_p5_a_vote_survives_a_power_cut_so_a_term_has_one_leader(tmp_path: Path)
 
 
 def test_p5_acknowledged_writes_survive_power_loss_of_all_members(tmp_path: Path) -> None:
-    """There: 28 of 30 acknowledged writes are gone, and the commit index, which is newer than the
-    log, makes the next leader acknowledge what it alone has.
+    """In pysyncobj, 28 of 30 acknowledged writes are lost, and a commit index beyond the log makes
+    the next leader acknowledge writes that only it has.
 
-    Here: all are there, and a leader without the others acknowledges nothing.
+    Here all writes survive, and a leader without a quorum acknowledges nothing.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -171,11 +176,11 @@ def test_p5_acknowledged_writes_survive_power_loss_of_all_members(tmp_path: Path
 def test_p9_a_restart_of_all_without_any_snapshot_keeps_everything(
     tmp_path: Path, compacted: bool
 ) -> None:
-    """There: without a dump file compaction drops the head of the journal while its content is in
-    memory only; after a clean restart of all members the state is empty and stays so.
+    """In pysyncobj without a dump file, compaction drops the head of the journal while its content
+    is only in memory. After a clean restart of all members, the state is empty.
 
-    Here: the log is shortened only below what is durable in the database files; no snapshot is
-    needed for that, and with none ever made all is there after the restart.
+    Here the log is trimmed only up to what is durable in the database files. That needs no
+    snapshot, and all data survives the restart although none was ever made.
     """
 
     async def scene(cluster: SimCluster) -> None:

@@ -1,4 +1,4 @@
-"""Two large requests that do not fit one entry must not keep small ones apart from then on."""
+"""The batch size recovers after large requests have forced a batch to be split."""
 
 from __future__ import annotations
 

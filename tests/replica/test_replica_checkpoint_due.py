@@ -1,4 +1,4 @@
-"""When a checkpoint is due: by what the WALs have that no file has."""
+"""A checkpoint is due when the WALs hold enough pages that the files lack."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ LIMITS = ReplicaLimits()
 MIB = 1 << 20
 
 
-def test_what_came_during_a_checkpoint_counts_once_the_saved_pages_are_freed() -> None:
-    """Else a compaction waits for a checkpoint, and that for the compaction."""
+def test_pages_written_during_a_checkpoint_count_once_the_saved_pages_are_freed() -> None:
+    """Otherwise a compaction and a checkpoint would wait for each other."""
     database = SimpleNamespace(checkpointed_wal_bytes=18 * MIB)
     databases = SimpleNamespace(wal_bytes=37 * MIB, hosted=[SimpleNamespace(db=database)])
     others: Any = SimpleNamespace(index=0)

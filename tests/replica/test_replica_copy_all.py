@@ -1,4 +1,4 @@
-"""Copies of all databases are of one index, whatever is written meanwhile."""
+"""A copy of all databases reflects one index, despite concurrent writes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def opened(folder: Path, image: bytes) -> apsw.Connection:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_all_copies_are_of_one_index(tmp_path: Path, leads: bool) -> None:
+def test_all_databases_are_copied_at_one_index(tmp_path: Path, leads: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         member = leader if leads else others_than(cluster, leader)[0]
@@ -40,7 +40,7 @@ def test_all_copies_are_of_one_index(tmp_path: Path, leads: bool) -> None:
         await execute(leader, "CREATE TABLE t(n INTEGER PRIMARY KEY)")
         await member.replica.read_barrier()
 
-        async def write() -> None:  # a row is always in before its key is
+        async def write() -> None:  # each row is written before its key
             for number in range(200):
                 await execute(leader, f"INSERT INTO t VALUES({number})")
                 await put(leader, b"%d" % number)
@@ -67,7 +67,7 @@ def test_all_copies_are_of_one_index(tmp_path: Path, leads: bool) -> None:
     play(tmp_path, scene, kind=SqlCluster)
 
 
-def test_few_exist_at_a_time_and_none_stays(tmp_path: Path) -> None:
+def test_open_copies_are_limited_and_leave_no_files(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")
@@ -90,11 +90,11 @@ def test_few_exist_at_a_time_and_none_stays(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_copy_between_the_parts_of_a_transaction_names_the_first(tmp_path: Path) -> None:
+def test_a_copy_during_a_multi_part_transaction_records_its_first_part(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         writing, follower = await update_begun(cluster, leader, parts=1)
-        isolate(cluster, follower)  # the rest comes after the copy
+        isolate(cluster, follower)  # the remaining parts arrive after the copy
         copy = await follower.replica.copy_all()
         await writing
         (entry,) = follower.log.entries(
@@ -116,7 +116,7 @@ def test_a_copy_between_the_parts_of_a_transaction_names_the_first(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("code", "told"), [(errno.ENOSPC, CopyRefused), (errno.EIO, DiskFailed)])
-def test_a_full_disk_refuses_them_and_a_failing_one_ends_the_member(
+def test_a_full_disk_refuses_the_copy_and_a_failing_disk_stops_the_member(
     tmp_path: Path, code: int, told: type[Exception]
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -137,7 +137,7 @@ def test_a_full_disk_refuses_them_and_a_failing_one_ends_the_member(
     play(tmp_path, scene)
 
 
-def test_a_copy_that_can_not_be_read_is_an_error_of_the_disk(tmp_path: Path) -> None:
+def test_an_unreadable_copy_raises_disk_failed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")

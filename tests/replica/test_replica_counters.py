@@ -1,4 +1,4 @@
-"""What a replica counts of itself while it happens, too briefly to be seen from outside."""
+"""Counters for states of a replica that are too brief to observe from outside."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.kit.loop import SimClock, run_virtual
 from tests.kit.replica_env import partial_env
 
 
-def test_a_read_that_nobody_confirms_is_slow_first_and_failed_then() -> None:
+def test_an_unconfirmed_read_counts_as_retried_and_then_as_timed_out() -> None:
     async def scene() -> None:
         barrier = ReadBarrier(
             SimClock(asyncio.get_running_loop()),
@@ -43,7 +43,7 @@ def test_a_read_that_nobody_confirms_is_slow_first_and_failed_then() -> None:
     run_virtual(scene)
 
 
-def test_entries_that_take_long_to_apply_are_counted_and_told() -> None:
+def test_slow_applies_are_counted_and_logged() -> None:
     async def scene() -> None:
         told: list[tuple[str, dict[str, Any]]] = []
         counters, applied = ReplicaCounters(), AppliedIndex(4)
@@ -86,7 +86,7 @@ def test_entries_that_take_long_to_apply_are_counted_and_told() -> None:
     run_virtual(scene)
 
 
-def test_a_snapshot_is_shown_as_being_installed_until_it_is() -> None:
+def test_a_snapshot_counts_as_installing_until_the_installation_ends() -> None:
     async def scene() -> None:
         counters, lock = ReplicaCounters(), asyncio.Lock()
         await lock.acquire()
@@ -95,7 +95,7 @@ def test_a_snapshot_is_shown_as_being_installed_until_it_is() -> None:
             return None
 
         class Stop(Exception):
-            """Far enough."""
+            """Ends the installation early."""
 
         def take(_message: Message) -> None:
             raise Stop

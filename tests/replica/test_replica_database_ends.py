@@ -1,4 +1,4 @@
-"""Databases beside the primary over restarts, drops that take long, and copies meanwhile."""
+"""The end of a user database: restarts, slow drops, and copies during a drop."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.replica.test_replica_databases import hosted_by, made, rows, write
 
 
 @pytest.mark.parametrize("name", ["app-1.2", "my.app", "a-1.sqlite"])
-def test_a_database_with_a_dot_in_its_name_outlives_a_restart(tmp_path: Path, name: str) -> None:
+def test_a_database_with_a_dot_in_its_name_survives_a_restart(tmp_path: Path, name: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster, name)
         await write(leader, name, "INSERT INTO t(b) VALUES('x')")
@@ -45,9 +45,7 @@ def test_a_database_with_a_dot_in_its_name_outlives_a_restart(tmp_path: Path, na
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
-def test_nothing_is_written_behind_a_drop_that_nobody_waits_for(
-    tmp_path: Path, cancelled: bool
-) -> None:
+def test_no_write_follows_a_drop_whose_caller_has_gone(tmp_path: Path, cancelled: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         undo = [slow_down(other, "raft-log", 9.0) for other in others_than(cluster, leader)]
@@ -74,7 +72,7 @@ def test_nothing_is_written_behind_a_drop_that_nobody_waits_for(
     play(tmp_path, scene)
 
 
-def test_a_copy_of_a_database_that_is_dropped_meanwhile_is_whole_or_refused(
+def test_a_copy_during_a_drop_is_complete_or_refused(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -89,7 +87,7 @@ def test_a_copy_of_a_database_that_is_dropped_meanwhile_is_whole_or_refused(
         busy = readers._idle.pop()
         reader = busy.connection
         reader.execute("BEGIN")
-        assert len(reader.execute("SELECT * FROM t").fetchall()) == 1  # keeps the checkpoint back
+        assert len(reader.execute("SELECT * FROM t").fetchall()) == 1  # blocks the checkpoint
         for number in range(20):
             await write(leader, "app", f"INSERT INTO t(b) VALUES('{number}' || randomblob(900))")
         await settle_follower(cluster, member)
@@ -113,7 +111,7 @@ def test_a_copy_of_a_database_that_is_dropped_meanwhile_is_whole_or_refused(
 
 
 def test_a_member_may_be_stopped_while_it_closes_a_dropped_database(tmp_path: Path) -> None:
-    """It was closed twice: a segmentation fault."""
+    """Regression test: the database was closed twice, which caused a segmentation fault."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)

@@ -1,4 +1,4 @@
-"""Databases beside the primary: each rule of the pipeline holds for every one of them."""
+"""User databases: every invariant of the write pipeline holds for each of them."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def made(cluster: SimCluster, name: str = "app") -> SimReplica:
     return leader
 
 
-def test_a_database_made_by_a_follower_is_written_and_read_everywhere(tmp_path: Path) -> None:
+def test_a_database_created_through_a_follower_is_readable_on_all_members(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
@@ -77,7 +77,7 @@ def test_a_database_made_by_a_follower_is_written_and_read_everywhere(tmp_path: 
     play(tmp_path, scene)
 
 
-def test_names_are_given_once_and_not_to_everything(tmp_path: Path) -> None:
+def test_invalid_and_duplicate_names_are_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         first, second, _ = (member.replica.databases for member in cluster.members)
         for name in ("etcd", "", "a/b", "../up", ".hidden", "a" * 65, "\N{SNOWMAN}"):
@@ -98,7 +98,7 @@ def test_names_are_given_once_and_not_to_everything(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_there_are_no_more_databases_than_allowed(tmp_path: Path) -> None:
+def test_the_number_of_databases_is_limited(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         databases = leader_of(cluster).replica.databases
         found = await asyncio.gather(
@@ -110,18 +110,18 @@ def test_there_are_no_more_databases_than_allowed(tmp_path: Path) -> None:
     play(tmp_path, scene, limits=replace(SMALL_LIMITS, max_databases=2))
 
 
-def test_a_dropped_database_is_gone_with_its_files_and_its_name_is_free(tmp_path: Path) -> None:
+def test_a_drop_deletes_the_files_and_frees_the_name(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         await write(leader, "app", "INSERT INTO t(b) VALUES(randomblob(20000))")
-        await put_many(leader, "k", 70)  # a checkpoint brings its pages into the file
+        await put_many(leader, "k", 70)  # a checkpoint moves its pages into the file
         old = hosted_by(leader, "app").record.file_name
         writing = asyncio.ensure_future(outcome_of(write(leader, "app", "SELECT 1")))
         await others_than(cluster, leader)[0].replica.databases.drop("app")
         await writing
         with pytest.raises(DatabaseNotFound):
             await write(leader, "app", "SELECT 1")
-        await made(cluster)  # again, and nothing of the first is in it
+        await made(cluster)  # a new, empty database with the same name
         assert await rows(leader, "app") == []
 
         def sizes() -> list[int]:
@@ -130,7 +130,7 @@ def test_a_dropped_database_is_gone_with_its_files_and_its_name_is_free(tmp_path
 
         assert sizes()
         await cluster.wait_for(lambda: max(sizes()) <= 1024, "their room is free again")
-        await put_many(leader, "more", 150)  # the log begins behind the drop now
+        await put_many(leader, "more", 150)  # the log is now trimmed past the drop
         await cluster.settle()
         for member in cluster.members:
             assert not [path for path in member.disk.files() if old in path]
@@ -140,7 +140,7 @@ def test_a_dropped_database_is_gone_with_its_files_and_its_name_is_free(tmp_path
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_members_that_crash_around_a_drop_come_back(tmp_path: Path, seed: int) -> None:
+def test_members_recover_from_crashes_around_a_drop(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         away, other = others_than(cluster, leader)
@@ -179,7 +179,7 @@ def test_what_an_isolated_leader_executed_is_rolled_back_in_each_database(tmp_pa
         )
         await write(new, "app", "INSERT INTO t(b) VALUES('kept')")
         assert isinstance(await writing, LeaderChanged)
-        assert await reading == []  # never what was taken back
+        assert await reading == []  # the rolled-back row is never visible
         assert hosted_by(old, "idle").rollback_count == 0
         cluster.network.heal()
         await assert_identical(cluster)
@@ -188,7 +188,7 @@ def test_what_an_isolated_leader_executed_is_rolled_back_in_each_database(tmp_pa
     play(tmp_path, scene)
 
 
-def test_a_failed_speculation_stops_its_own_database_alone(tmp_path: Path) -> None:
+def test_a_failed_speculation_affects_only_its_own_database(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         await put(leader, b"before")
@@ -206,7 +206,7 @@ def test_a_failed_speculation_stops_its_own_database_alone(tmp_path: Path) -> No
     play(tmp_path, scene)
 
 
-def test_a_snapshot_brings_every_database(tmp_path: Path) -> None:
+def test_a_snapshot_contains_every_database(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         behind = others_than(cluster, leader)[0]
@@ -226,7 +226,7 @@ def test_a_snapshot_brings_every_database(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_another_quota_outlives_restarts_and_travels_with_snapshots(tmp_path: Path) -> None:
+def test_a_quota_change_survives_restarts_and_snapshots(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         behind, other = others_than(cluster, leader)
@@ -237,7 +237,7 @@ def test_another_quota_outlives_restarts_and_travels_with_snapshots(tmp_path: Pa
         assert status.quota_bytes == 1 << 20
         await other.crash()  # its log has the entry
         await other.start()
-        await put_many(leader, "k", 200)  # nobody's has it now
+        await put_many(leader, "k", 200)  # all logs are now trimmed past the entry
         await behind.start()
         await assert_identical(cluster)
         assert behind.snapshots_received == 1
@@ -250,12 +250,12 @@ def test_another_quota_outlives_restarts_and_travels_with_snapshots(tmp_path: Pa
     play(tmp_path, scene)
 
 
-def test_an_idle_database_has_no_connections_and_does_not_hold_the_log(tmp_path: Path) -> None:
+def test_an_idle_database_has_no_connections_and_does_not_retain_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         follower = others_than(cluster, leader)[0]
         await settle_follower(cluster, follower)
-        assert hosted_by(follower, "app").db.is_dormant  # pages arrive without any
+        assert hosted_by(follower, "app").db.is_dormant  # injecting pages needs no connection
         first = leader.first_index
         await put_many(leader, "k", 250)
         assert hosted_by(leader, "app").db.is_dormant
@@ -269,12 +269,12 @@ def test_an_idle_database_has_no_connections_and_does_not_hold_the_log(tmp_path:
     play(tmp_path, scene)
 
 
-def test_a_long_write_of_one_database_holds_up_nobody_else(tmp_path: Path) -> None:
+def test_a_long_write_does_not_block_other_databases(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         loop = asyncio.get_running_loop()
         slow_down(leader, "app-writer", 3.0)
-        long = "INSERT INTO t(b) VALUES(1)" + " " * 100  # so it is not run at once
+        long = "INSERT INTO t(b) VALUES(1)" + " " * 100  # too long to run inline
         writing = asyncio.ensure_future(write(leader, "app", long))
         await asyncio.sleep(0.01)
         checkpointing = asyncio.ensure_future(leader.replica.checkpoint())

@@ -1,4 +1,4 @@
-"""Pages travel as deltas (rule 25): when, on what they rest, and what comes of a missing base."""
+"""Page deltas (invariant "exact delta base"): when they are logged, and a damaged base page."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def with_deltas(cluster: SimCluster) -> SimReplica:
 
 
 class OlderAtFirst(SimReplica):
-    """A member of a version that reads whole pages only, up to its first restart."""
+    """A member whose release does not support deltas until its first restart."""
 
     def settings(self) -> ReplicaSettings:
         versions = VersionRange(2, 4) if self.lives == 1 else SUPPORTED_VERSIONS
@@ -58,17 +58,17 @@ class OlderAtFirst(SimReplica):
 
 
 class OlderJoiner(OlderAtFirst, JoiningReplica):
-    """Joins as such a member."""
+    """A joining member whose release does not support deltas until its first restart."""
 
 
 class MixedCluster(SimCluster):
-    """The second member is such a one."""
+    """A cluster whose second member starts with a release that does not support deltas."""
 
     def make_member(self, number: int) -> SimReplica:
         return OlderAtFirst(self, number) if number == 2 else SimReplica(self, number)
 
 
-def test_a_put_takes_about_as_many_bytes_as_it_has(tmp_path: Path) -> None:
+def test_the_entry_of_a_put_is_about_as_large_as_its_data(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "k", 40, 100)
@@ -82,7 +82,7 @@ def test_a_put_takes_about_as_many_bytes_as_it_has(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_nobody_logs_deltas_before_all_read_them_and_an_upgrade_can_not_be_taken_back(
+def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_ends(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -110,7 +110,7 @@ def test_nobody_logs_deltas_before_all_read_them_and_an_upgrade_can_not_be_taken
     play(tmp_path, scene, limits=WAITING, kind=MixedCluster)
 
 
-def test_who_joins_with_an_older_version_reads_whole_pages_and_so_does_its_upgrade(
+def test_an_older_joiner_gets_full_pages_even_after_its_upgrade(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -132,15 +132,13 @@ def test_who_joins_with_an_older_version_reads_whole_pages_and_so_does_its_upgra
         )
         await put_many(leader, "c", 10)
         await settle_follower(cluster, joiner)
-        assert not deltas_in(joiner)  # which may be taken back
+        assert not deltas_in(joiner)  # the upgrade may still be rolled back
 
     play(tmp_path, scene, size=1)
 
 
 @pytest.mark.parametrize("cut", range(1, 12, 2))
-def test_a_checkpoint_torn_by_a_power_cut_leaves_what_deltas_rest_on(
-    tmp_path: Path, cut: int
-) -> None:
+def test_a_torn_checkpoint_preserves_the_base_pages_of_deltas(tmp_path: Path, cut: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "a", 20)
@@ -169,7 +167,7 @@ def test_a_checkpoint_torn_by_a_power_cut_leaves_what_deltas_rest_on(
     play(tmp_path, scene, size=1)
 
 
-def test_a_follower_without_the_page_a_delta_rests_on_gets_another_file(tmp_path: Path) -> None:
+def test_a_follower_with_a_damaged_base_page_repairs_its_file(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "k", 60, 900)

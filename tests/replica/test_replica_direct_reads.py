@@ -1,4 +1,4 @@
-"""Threads of an application read a database themselves, and see what is committed (rule 4)."""
+"""Reads on an application's own thread see only committed data."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_speculation_is_never_seen(tmp_path: Path) -> None:
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_a_read_during_which_a_rollback_came_is_void(tmp_path: Path) -> None:
+def test_a_read_that_overlaps_a_rollback_is_discarded(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         app = leader.database("app")
@@ -81,7 +81,7 @@ def test_a_read_during_which_a_rollback_came_is_void(tmp_path: Path) -> None:
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_followers_answer_once_their_connections_are_open(tmp_path: Path) -> None:
+def test_followers_serve_reads_once_their_connections_are_open(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         follower = others_than(cluster, leader)[0]
@@ -93,7 +93,9 @@ def test_followers_answer_once_their_connections_are_open(tmp_path: Path) -> Non
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_what_needs_an_explanation_is_left_to_others(tmp_path: Path, monkeypatch: Any) -> None:
+def test_invalid_and_large_queries_fall_back_to_the_general_path(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         for wrong in (
@@ -125,7 +127,7 @@ def test_what_needs_an_explanation_is_left_to_others(tmp_path: Path, monkeypatch
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_a_disk_that_fails_a_reader_fails_the_replica(tmp_path: Path) -> None:
+def test_a_disk_error_during_a_read_stops_the_replica(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
 

@@ -1,4 +1,4 @@
-"""Copies of databases do not stay on the disk, nor take the room that the log needs."""
+"""Copies of databases are deleted after use, and never take the space that the log needs."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def _copies(member: SimReplica, part: str) -> list[str]:
     return [path for path, data in member.disk.files().items() if part in path and data]
 
 
-def test_a_stage_does_not_outlive_a_restart(tmp_path: Path) -> None:
+def test_a_restart_deletes_the_stage(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "k", 30)
         leader.want_snapshot()
         await cluster.wait_for(lambda: leader.snapshots._stage, "a stage")
         assert _copies(leader, "/staging/")
-        await leader.stop()  # in good order, even
+        await leader.stop()  # even after a clean stop
         leader.disk._locks.clear()  # the process has ended
         await leader.start()
         assert not _copies(leader, "/staging/")
@@ -40,7 +40,7 @@ def test_a_stage_does_not_outlive_a_restart(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_snapshot_that_nobody_finishes_leaves_the_disk(tmp_path: Path) -> None:
+def test_a_snapshot_that_is_never_installed_is_deleted(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
@@ -49,7 +49,7 @@ def test_a_snapshot_that_nobody_finishes_leaves_the_disk(tmp_path: Path) -> None
         stage = await cluster.wait_for(lambda: leader.snapshots._stage, "a stage")
         await settle_follower(cluster, follower)
         await leader.snapshots._transfer(follower.number, stage)
-        assert _copies(follower, "/db/2/")  # whole, but the log was quicker: never installed
+        assert _copies(follower, "/db/2/")  # complete, but the log has overtaken it
         await asyncio.sleep(200.0)
         await put_many(leader, "l", 130)
         assert not _copies(follower, "/db/2/")
@@ -57,7 +57,7 @@ def test_a_snapshot_that_nobody_finishes_leaves_the_disk(tmp_path: Path) -> None
     play(tmp_path, scene)
 
 
-def test_a_copy_leaves_the_log_its_room(tmp_path: Path) -> None:
+def test_a_copy_does_not_use_the_space_reserved_for_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "k", 30)
@@ -68,14 +68,14 @@ def test_a_copy_leaves_the_log_its_room(tmp_path: Path) -> None:
         assert leader.snapshots._stage is None
         leader.disk.free *= 2
         await asyncio.sleep(20.0)
-        leader.want_snapshot()  # a core asks again and again
+        leader.want_snapshot()  # the Raft core repeats its request
         await cluster.wait_for(lambda: leader.snapshots._stage, "a stage")
         (await leader.replica.copy_primary()).close()
 
     play(tmp_path, scene)
 
 
-def test_a_leader_without_room_for_a_stage_lets_another_lead(tmp_path: Path) -> None:
+def test_a_leader_without_space_for_a_stage_transfers_leadership(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         behind = others_than(cluster, leader)[0]
@@ -91,7 +91,7 @@ def test_a_leader_without_room_for_a_stage_lets_another_lead(tmp_path: Path) -> 
     play(tmp_path, scene)
 
 
-def test_a_cluster_without_room_for_a_stage_goes_on(tmp_path: Path) -> None:
+def test_a_cluster_without_space_for_a_stage_keeps_serving(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         behind = others_than(cluster, leader)[0]

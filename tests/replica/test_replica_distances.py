@@ -1,4 +1,4 @@
-"""Members far from each other: who leads stays so, and what to set is said."""
+"""Long round-trip times: the election timeout adapts, and the operator is advised if it cannot."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ from tests.kit.sim_cluster import SimCluster
     ("round_trip_s", "wanted_ms"),
     [(0.0, 0), (0.2, 0), (0.5, 0), (0.51, 1600), (0.7, 2100), (2.0, 6000)],
 )
-def test_an_election_timeout_holds_two_round_trips(round_trip_s: float, wanted_ms: int) -> None:
+def test_the_election_timeout_must_cover_two_round_trips(
+    round_trip_s: float, wanted_ms: int
+) -> None:
     assert recommended_election_timeout_ms(round_trip_s, 1.0) == wanted_ms
 
 
 class Around:
-    """The transport of a voter that has ``trips_s`` to others, who are all connected."""
+    """A fake transport with the given RTT samples for each peer. All peers start connected."""
 
     def __init__(self, trips_s: dict[int, list[float]]) -> None:
         self.counters = TransportCounters()
@@ -49,7 +51,7 @@ class Around:
 
 
 class LeapingClock:
-    """Ten seconds pass between any two looks at it."""
+    """A clock that advances by ten seconds each time it is read."""
 
     def __init__(self) -> None:
         self._now_s = 0.0
@@ -84,7 +86,7 @@ def distances(
         ({2: 4.0, 3: 4.5}, set(), 100, False),
     ],
 )
-def test_the_election_timeout_follows_the_nearer_half(
+def test_the_election_timeout_follows_the_rtt_of_the_nearest_quorum(
     trips_s: dict[int, float], away: set[int], ticks: int, quick: bool
 ) -> None:
     around = Around({one: [trip_s] * 10 for one, trip_s in trips_s.items()})
@@ -95,7 +97,7 @@ def test_the_election_timeout_follows_the_nearer_half(
     assert ticks <= core.randomized_election_timeout < 2 * ticks
 
 
-def test_a_timeout_that_was_given_stays_and_a_warning_is_given_once() -> None:
+def test_a_configured_timeout_is_not_adapted_and_one_warning_is_logged() -> None:
     told: list[tuple[str, str]] = []
     around = Around({2: [5.0] * 9 + [0.2], 3: [0.7] * 9})
     measured, core = distances(around, ReplicaLimits(max_election_ticks=10), told)
@@ -110,7 +112,7 @@ def test_a_timeout_that_was_given_stays_and_a_warning_is_given_once() -> None:
     assert core.election_tick == 10
 
 
-def test_a_leader_stays_however_far_away_the_others_are(tmp_path: Path) -> None:
+def test_leadership_is_stable_with_long_round_trips(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = SimCluster(3, tmp_path)
         cluster.network.latency_s = lambda random, _source, _target: 0.2 + 0.02 * random.random()
@@ -133,7 +135,7 @@ def test_a_leader_stays_however_far_away_the_others_are(tmp_path: Path) -> None:
     run_virtual(main, limit_s=600)
 
 
-def test_the_status_says_what_to_set() -> None:
+def test_the_status_recommends_an_election_timeout() -> None:
     names = [rpc_pb2.Member(ID=at, name=f"n{at}") for at in (1, 2)]
     seen = admin_pb2.SeenMember(id=2, connected=True, election_timeout_wanted_ms=2100)
     answer = ServerReport(

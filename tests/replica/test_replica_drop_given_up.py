@@ -1,4 +1,4 @@
-"""Behind the end of a database there is no entry of it in the log, whoever stops waiting for it."""
+"""No entry of a database follows its drop in the log, even if the drop's caller is cancelled."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.replica.test_replica_databases import MAKE, rows, write
 
 
 @pytest.mark.parametrize("interactive", [False, True])
-def test_a_client_gives_up_while_a_database_is_dropped(tmp_path: Path, interactive: bool) -> None:
+def test_no_write_follows_a_cancelled_drop(tmp_path: Path, interactive: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await leader.replica.databases.create("app")
@@ -40,7 +40,7 @@ def test_a_client_gives_up_while_a_database_is_dropped(tmp_path: Path, interacti
     play(tmp_path, scene)
 
 
-def test_a_drop_that_never_was_holds_nobody_up(tmp_path: Path) -> None:
+def test_an_uncommitted_drop_does_not_block_later_writes(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await old.replica.databases.create("app")

@@ -1,4 +1,4 @@
-"""Answers that come after their request has ended, and failures that meet one another."""
+"""Results that arrive after their request has ended, and several failures at once."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dqlite_py.replica.write.write_queue import fail_promise, resolve_promise
 from tests.kit.loop import run_virtual
 
 
-def test_a_request_is_answered_once() -> None:
+def test_a_promise_is_resolved_only_once() -> None:
     async def main() -> None:
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         resolve_promise(answer, 1)
@@ -28,7 +28,7 @@ def test_a_request_is_answered_once() -> None:
     run_virtual(main, limit_s=10)
 
 
-def test_the_first_failure_is_the_one_that_counts() -> None:
+def test_only_the_first_failure_is_recorded() -> None:
     async def main() -> None:
         tasks = OwnedTasks()
         tasks.fail(InvariantBroken(detail="first"))
@@ -42,7 +42,7 @@ def test_the_first_failure_is_the_one_that_counts() -> None:
     run_virtual(main, limit_s=10)
 
 
-def test_a_failed_disk_under_a_request_stops_the_replica_too() -> None:
+def test_a_disk_failure_during_a_request_stops_the_replica() -> None:
     async def main() -> None:
         tasks = OwnedTasks()
         async with asyncio.TaskGroup() as group:

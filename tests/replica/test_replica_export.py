@@ -1,4 +1,4 @@
-"""A copy that a client takes away: one index, whole, and nobody waits for the client."""
+"""A database copy reflects exactly one index, and a slow client blocks no other work."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def content(copy: DatabaseCopy) -> bytes:
 
 
 def opened(folder: Path, image: bytes) -> apsw.Connection:
-    """Return the image as an operator's SQLite sees it."""
+    """Open a database image with plain SQLite, as an operator would."""
     path = folder / "copy.sqlite"
     path.write_bytes(image)
     return apsw.Connection(str(path))
@@ -51,10 +51,10 @@ def test_a_copy_under_writes_is_what_was_committed_at_its_index(
         writing = asyncio.ensure_future(put_many(leader, "meanwhile", 60))
         copy = await member.replica.copy_primary()
         assert copy.index <= member.replica.applied_index
-        await writing  # nothing of it reaches the copy
+        await writing  # none of these writes reaches the copy
         image = await content(copy)
         assert len(image) == copy.size_bytes
-        assert copy.size_bytes % 512 == 0  # etcdctl counts on it
+        assert copy.size_bytes % 512 == 0  # etcdctl requires this
         assert sha256(image).digest() == copy.sha256
         session = opened(tmp_path, image)
         assert session.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
@@ -63,14 +63,14 @@ def test_a_copy_under_writes_is_what_was_committed_at_its_index(
         keys = session.execute("SELECT COUNT(*) FROM revisions").fetchall()[0][0]
         assert machine.revision == keys + 1  # a whole number of puts
         assert keys < 80
-        assert keys >= 20 or not leads  # a follower copies what it has
+        assert keys >= 20 or not leads  # a follower copies only what it has applied
         copy.close()
         await gone(member)
 
     play(tmp_path, scene)
 
 
-def test_a_client_that_does_not_read_holds_up_neither_writes_nor_checkpoints(
+def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -87,7 +87,7 @@ def test_a_client_that_does_not_read_holds_up_neither_writes_nor_checkpoints(
     play(tmp_path, scene)
 
 
-def test_few_copies_exist_at_a_time(tmp_path: Path) -> None:
+def test_the_number_of_open_copies_is_limited(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         replica = leader_of(cluster).replica
         copies = [await replica.copy_primary() for _ in range(MAX_OPEN_COPIES)]
@@ -107,7 +107,7 @@ def test_few_copies_exist_at_a_time(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_caller_that_leaves_early_leaves_no_file(tmp_path: Path) -> None:
+def test_a_cancelled_copy_leaves_no_file(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "k", 20)
@@ -125,7 +125,7 @@ def test_a_caller_that_leaves_early_leaves_no_file(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_what_a_crash_leaves_goes_at_the_next_start(tmp_path: Path) -> None:
+def test_copies_left_by_a_crash_are_deleted_at_the_next_start(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, leader_of(cluster))[0]
         copy = await member.replica.copy_primary()
@@ -140,7 +140,7 @@ def test_what_a_crash_leaves_goes_at_the_next_start(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_full_disk_refuses_the_copy_and_stops_nobody(
+def test_a_full_disk_refuses_the_copy_without_stopping_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(cluster: SimCluster) -> None:

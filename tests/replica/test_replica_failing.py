@@ -1,4 +1,4 @@
-"""What a member no longer does once its disk has failed, and snapshots that come late."""
+"""A member's behavior after a disk failure, and snapshots that arrive at awkward moments."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.simulation.sizes import TIGHT_LIMITS
 
 
 def test_an_append_repeated_after_a_failed_write_is_not_acknowledged(tmp_path: Path) -> None:
-    """Simulation, seed 72003 with tight limits: for the core it was in the log already."""
+    """Found by simulator seed 72003 with tight limits: the core considered the entry stored."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -42,7 +42,7 @@ def test_an_append_repeated_after_a_failed_write_is_not_acknowledged(tmp_path: P
 
         def failed(error: BaseException) -> None:
             fail(error)
-            step(appends[-1])  # the leader, or the network, repeats it before the tasks have ended
+            step(appends[-1])  # a duplicate arrives before the replica's tasks have ended
             driver.process_outputs()
 
         def send(message: Message, *, soon: bool = True) -> None:
@@ -70,8 +70,8 @@ def test_an_append_repeated_after_a_failed_write_is_not_acknowledged(tmp_path: P
     play(tmp_path, scene)
 
 
-def test_a_snapshot_that_overtakes_the_replay_of_the_log_ends_it(tmp_path: Path) -> None:
-    """Simulation, seed 72004 with tight limits: the databases were opened for SQL twice."""
+def test_a_snapshot_that_overtakes_the_replay_ends_the_replay(tmp_path: Path) -> None:
+    """Found by simulator seed 72004 with tight limits: databases were opened for SQL twice."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -94,10 +94,10 @@ def test_a_snapshot_that_overtakes_the_replay_of_the_log_ends_it(tmp_path: Path)
     play(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
 
 
-def test_a_database_whose_entry_a_snapshot_has_replaced_has_an_unknown_outcome(
+def test_a_create_whose_entry_is_replaced_by_a_snapshot_has_an_unknown_outcome(
     tmp_path: Path,
 ) -> None:
-    """Simulation, seed 72005 with tight limits: the deposed leader stopped over it."""
+    """Found by simulator seed 72005 with tight limits: the deposed leader stopped with an error."""
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
@@ -109,7 +109,7 @@ def test_a_database_whose_entry_a_snapshot_has_replaced_has_an_unknown_outcome(
         await put_many(new, "k", 20)
         await new.replica.checkpoint()
         for other in others_than(cluster, old):
-            cluster.network.drop_connections(old.name, other.name)  # and what was on the way
+            cluster.network.drop_connections(old.name, other.name)  # and their data in flight
         cluster.network.heal()
         assert isinstance(await creating, LeaderChanged)
         await cluster.wait_for(lambda: old.stopped_by or old.snapshots_received, "the snapshot")

@@ -102,7 +102,7 @@ def test_the_log_of_a_dropped_database_is_freed_when_space_is_short(tmp_path: Pa
         await _make_database(leader, 40)
         await leader.replica.databases.drop("app")
         await leader.replica.checkpoint()
-        assert leader.log.first_index() < 10  # all of it is kept for slow followers
+        assert leader.log.first_index() < 10  # the whole log is retained for slow followers
         leader.disk.fill()
         leader.parts.checkpointer.update_space_pressure(True, leader.replica.applied_index)
         await asyncio.sleep(5.0)
@@ -152,7 +152,7 @@ def test_a_follower_without_checkpoints_bounds_its_memory(tmp_path: Path) -> Non
     play(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
 
 
-def test_a_leader_that_cannot_append_hands_over_and_keeps_serving(tmp_path: Path) -> None:
+def test_a_leader_that_cannot_append_transfers_leadership_and_keeps_serving(tmp_path: Path) -> None:
     async def scene(cluster: Any) -> None:
         full = leader_of(cluster)
         await put(full, b"before", b"1")
@@ -172,7 +172,7 @@ def test_a_leader_that_cannot_append_hands_over_and_keeps_serving(tmp_path: Path
     play(tmp_path, scene, kind=ReservingCluster)
 
 
-def test_a_leader_without_space_for_a_new_database_hands_over(tmp_path: Path) -> None:
+def test_a_leader_without_space_for_a_new_database_transfers_leadership(tmp_path: Path) -> None:
     async def scene(cluster: Any) -> None:
         full = leader_of(cluster)
         _refuse_writes(full, "/app-")
@@ -202,7 +202,7 @@ def test_nothing_is_acknowledged_while_a_majority_cannot_append(tmp_path: Path) 
     play(tmp_path, scene, kind=ReservingCluster)
 
 
-def test_a_member_without_space_for_a_snapshot_does_not_hold_the_log(tmp_path: Path) -> None:
+def test_the_log_is_not_retained_for_a_member_without_space_for_a_snapshot(tmp_path: Path) -> None:
     async def scene(cluster: Any) -> None:
         leader = leader_of(cluster)
         behind = others_than(cluster, leader)[0]
@@ -241,7 +241,7 @@ def test_a_copy_whose_checkpoint_lacks_space_is_refused(tmp_path: Path) -> None:
 def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing(
     tmp_path: Path, seed: int, operation: str, path_part: str
 ) -> None:
-    """The failed sync is that of the undo file, or of the name of the new base."""
+    """The sync that fails is that of the undo file, or of the directory after the new base."""
 
     async def scene(cluster: Any) -> None:
         member, disk = cluster.leader, cluster.leader.disk
@@ -306,7 +306,7 @@ def test_a_witness_with_a_full_disk_votes_and_stores_entries(tmp_path: Path) -> 
 
 # --- a failure at every operation ---------------------------------------------------------------
 class _Shortage:
-    """A disk fault: ``count`` operations lack space, after the ``first`` have succeeded."""
+    """A disk fault: after ``first`` operations, the next ``count`` ones fail with ENOSPC."""
 
     def __init__(self, first: int, count: int) -> None:
         self._failing = range(first, first + count)
@@ -320,7 +320,7 @@ class _Shortage:
 
 
 class _WithoutReserve(ReservingCluster):
-    """A reserve would hide most of the failures."""
+    """A cluster without disk reserves, which would hide most of the failures."""
 
     def make_member(self, number: int) -> SimReplica:
         member: Any = super().make_member(number)
@@ -370,7 +370,7 @@ async def _do_everything(cluster: Any, victim: Any) -> set[bytes]:
 
 
 def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
-    """Let ``count`` operations lack space, from number ``first`` on; return how many there were."""
+    """Fail ``count`` disk operations from number ``first`` on; return the total of operations."""
     shortage = _Shortage(first, count)
 
     async def scene(cluster: Any) -> None:

@@ -1,4 +1,4 @@
-"""When commands wait for others to share an entry."""
+"""The batch delay: when queued commands wait for others to share a log entry."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.kit.loop import run_virtual
 LIMITS = ReplicaLimits(min_pipelined_batch_commands=40, batch_delay_s=0.003)
 
 
-def test_a_few_clients_never_wait_but_on_top_of_a_batch() -> None:
+def test_a_few_clients_wait_only_for_an_uncommitted_batch() -> None:
     gathering = BatchDelay(LIMITS, lambda: None)
     gathering.record_commit(resolved=4, queued=1)
     assert not gathering.should_wait(1, on_top=False)
@@ -19,7 +19,7 @@ def test_a_few_clients_never_wait_but_on_top_of_a_batch() -> None:
     assert not gathering.should_wait(40, on_top=True)
 
 
-def test_large_transactions_do_not_wait_for_the_batch_below_unless_they_would_fill_memory() -> None:
+def test_large_commands_are_pipelined_unless_they_would_fill_memory() -> None:
     gathering = BatchDelay(LIMITS, lambda: None)
     least, most = LIMITS.pipelined_batch_bytes_range
     assert gathering.should_wait(3, least - 1, on_top=True)
@@ -27,7 +27,7 @@ def test_large_transactions_do_not_wait_for_the_batch_below_unless_they_would_fi
     assert gathering.should_wait(3, most + 1, on_top=True)
 
 
-def test_many_clients_are_waited_for_until_most_are_there_or_the_moment_is_over() -> None:
+def test_a_batch_waits_for_most_expected_commands_or_until_the_delay_ends() -> None:
     async def scene() -> None:
         pumped = []
         gathering = BatchDelay(LIMITS, lambda: pumped.append(asyncio.get_running_loop().time()))
@@ -43,7 +43,7 @@ def test_many_clients_are_waited_for_until_most_are_there_or_the_moment_is_over(
     run_virtual(scene)
 
 
-def test_the_moment_of_a_batch_that_went_earlier_is_not_the_next_ones() -> None:
+def test_a_batch_that_starts_early_cancels_its_delay() -> None:
     async def scene() -> None:
         pumped: list[None] = []
         gathering = BatchDelay(LIMITS, lambda: pumped.append(None))
@@ -60,7 +60,7 @@ def test_the_moment_of_a_batch_that_went_earlier_is_not_the_next_ones() -> None:
 
 
 def moments_waited(batches: list[int]) -> int:
-    """Let batches of these sizes follow one of 64 commands; count those that waited in vain."""
+    """Run batches of these sizes after one of 64 commands; return how many waited in vain."""
 
     async def scene() -> int:
         gathering = BatchDelay(LIMITS, lambda: None)
@@ -77,18 +77,16 @@ def moments_waited(batches: list[int]) -> int:
     return run_virtual(scene)
 
 
-def test_who_is_left_of_a_crowd_waits_once() -> None:
+def test_a_drop_in_load_costs_one_delay() -> None:
     assert moments_waited([1] * 20) == 1
     assert moments_waited([16] * 20) == 1
 
 
-def test_a_crowd_of_which_some_come_late_is_waited_for_all_the_same() -> None:
+def test_commands_queued_during_a_batch_count_as_expected() -> None:
     async def scene() -> None:
         gathering = BatchDelay(LIMITS, lambda: None)
         for _ in range(20):
-            gathering.record_commit(
-                resolved=20, queued=44
-            )  # while the 20 ran, the others queued up
+            gathering.record_commit(resolved=20, queued=44)  # 44 commands queued while 20 ran
             assert gathering.should_wait(30, on_top=False)
 
     run_virtual(scene)

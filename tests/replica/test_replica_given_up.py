@@ -1,4 +1,4 @@
-"""A client gives up while a checkpoint is being made for it: the checkpoint goes on as promised."""
+"""Cancelling the caller of a checkpoint or a trim does not break their guarantees."""
 
 from __future__ import annotations
 
@@ -27,10 +27,13 @@ from tests.replica.test_replica_databases import made, rows, write
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_copy_given_up_lets_nothing_uncovered_into_the_file(tmp_path: Path, seed: int) -> None:
-    """The commit index on disk must cover every page that a checkpoint writes (rule 2).
+def test_a_cancelled_copy_writes_no_page_beyond_the_durable_commit_index(
+    tmp_path: Path, seed: int
+) -> None:
+    """The durable commit index must cover every page that a checkpoint writes.
 
-    Else a power cut leaves pages of a state that the replay does not reach.
+    Otherwise a power cut leaves pages of a state that the replay does not reach (invariant "replay
+    before SQL").
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -46,7 +49,7 @@ def test_a_copy_given_up_lets_nothing_uncovered_into_the_file(tmp_path: Path, se
         slow_down(member, "app-checkpoint", 1.0)
         copying = asyncio.ensure_future(outcome_of(member.replica.databases.copy("app")))
         await asyncio.sleep(0.2)
-        copying.cancel()  # the client has gone; the checkpoint's thread has not begun yet
+        copying.cancel()  # before the checkpoint thread has started
         writing = asyncio.ensure_future(write(leader, "app", "UPDATE u SET b = b + 1"))
         pages = 0
 
@@ -75,10 +78,10 @@ def test_a_copy_given_up_lets_nothing_uncovered_into_the_file(tmp_path: Path, se
     play(tmp_path, scene, seed=seed, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))
 
 
-def test_a_commit_index_that_nobody_waits_for_may_begin_a_segment(
+def test_a_cancelled_commit_write_may_start_a_new_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log on the event loop did not hear of the segment, and could not read its entries."""
+    """Regression test: the new segment was not published, so its entries were unreadable."""
     tiny = LogStorageLimits(segment_bytes=4096, first_segment_bytes=4096, cache_bytes=1)
     monkeypatch.setattr(sim_cluster, "SMALL_STORAGE", tiny)
 
@@ -98,14 +101,14 @@ def test_a_commit_index_that_nobody_waits_for_may_begin_a_segment(
 
 
 @pytest.mark.parametrize("after_s", [0.15, 0.35, 0.55, 0.75, 0.95])
-def test_a_trim_given_up_is_made_good_by_the_next(tmp_path: Path, after_s: float) -> None:
+def test_the_next_trim_completes_a_cancelled_one(tmp_path: Path, after_s: float) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
         storage = member.log
         for _ in range(3):
             for number in range(200):
                 await put(member, b"%d" % number, random.Random(number).randbytes(900))
-            undo = slow_down(member, "", 0.1)  # every job
+            undo = slow_down(member, "", 0.1)  # on every worker
             checkpointing = asyncio.ensure_future(member.replica.checkpoint())
             await asyncio.sleep(after_s)
             checkpointing.cancel()

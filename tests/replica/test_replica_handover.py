@@ -1,4 +1,4 @@
-"""Leadership that is given away: to who can take it, and not for ever to who can not."""
+"""Leadership transfer: choosing the target, and giving up on one that does not respond."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ELECTION_S = SMALL_LIMITS.election_timeout_s
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_who_has_just_been_made_a_voter_can_be_made_the_leader(tmp_path: Path, seed: int) -> None:
+def test_a_newly_promoted_voter_can_become_the_leader(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         joiner = await join(cluster, leader)
@@ -26,20 +26,20 @@ def test_who_has_just_been_made_a_voter_can_be_made_the_leader(tmp_path: Path, s
             "it caught up",
         )
         await leader.replica.promote_member(joiner.number)
-        # It may not have heard yet that it votes, and then does not campaign when told to.
+        # It may not have applied its promotion yet, and then ignores the request to campaign.
         await leader.replica.transfer_leadership(joiner.number)
         assert cluster.leader is joiner or joiner.raw.leader_id == joiner.number
 
     play(tmp_path, scene, seed=seed)
 
 
-def test_writes_wait_one_election_timeout_for_a_dead_heir_and_no_longer(tmp_path: Path) -> None:
+def test_a_transfer_to_a_dead_member_blocks_writes_for_one_election_timeout(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         heir = others_than(cluster, leader)[0]
         await put(leader, b"k")
         await heir.crash()
-        await asyncio.sleep(2.1 * ELECTION_S)  # the quorum is checked: nobody heard of it
+        await asyncio.sleep(2.1 * ELECTION_S)  # the quorum check marks it inactive
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         moving = asyncio.ensure_future(leader.replica.transfer_leadership(heir.number))
@@ -59,9 +59,7 @@ def test_writes_wait_one_election_timeout_for_a_dead_heir_and_no_longer(tmp_path
 
 
 @pytest.mark.parametrize("dead", [0, 1])
-def test_leadership_that_anybody_may_take_is_not_offered_to_the_dead(
-    tmp_path: Path, dead: int
-) -> None:
+def test_an_untargeted_transfer_skips_dead_members(tmp_path: Path, dead: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")

@@ -1,4 +1,4 @@
-"""A damaged page of a database file: found, never served, and replaced by another member's."""
+"""A damaged page is detected and never served, and its file is repaired from another member."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def file_of(member: SimReplica, name: str) -> str:
 
 
 def damage(member: SimReplica, name: str = "etcd", page: int = 0) -> int:
-    """Change a bit in the last page of a database file, or in ``page``; return which."""
+    """Flip a bit in ``page`` of a database file, by default the last; return the page number."""
     path = file_of(member, name)
     size_bytes = len(member.disk.files()[path])
     page_size = QUIET.page_size
@@ -72,7 +72,7 @@ async def filled(cluster: SimCluster) -> SimReplica:
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_a_background_round_finds_it_and_another_member_has_the_page(
+def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(
     tmp_path: Any, leads: bool
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -107,7 +107,7 @@ def test_a_background_round_finds_it_and_another_member_has_the_page(
         ),
     ],
 )
-def test_rows_that_break_their_users_own_rules_are_no_damage(
+def test_rows_that_violate_application_constraints_are_not_damage(
     tmp_path: Any, statements: tuple[str, ...]
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -123,20 +123,20 @@ def test_rows_that_break_their_users_own_rules_are_no_damage(
     play(tmp_path, scene, limits=QUIET, size=1)
 
 
-def test_broken_trees_are_damage_whatever_is_in_the_rows(tmp_path: Path) -> None:
+def test_a_broken_btree_is_damage_regardless_of_the_rows(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with closing(apsw.Connection(str(path))) as session:
         session.execute("CREATE TABLE t (a CHECK (a > 0)); PRAGMA ignore_check_constraints=ON")
         session.execute("INSERT INTO t VALUES (-1)")
         assert find_btree_damage(session) == ""
     content = bytearray(path.read_bytes())
-    content[4096 + 3 : 4096 + 5] = b"\x7f\xff"  # how many rows the table's page has
+    content[4096 + 3 : 4096 + 5] = b"\x7f\xff"  # the cell count of the table's page
     path.write_bytes(content)
     with closing(apsw.Connection(str(path))) as session:
         assert "page 2" in find_btree_damage(session)
 
 
-def test_writes_go_on_meanwhile_and_none_is_missing(tmp_path: Any) -> None:
+def test_writes_continue_during_a_repair_and_none_is_lost(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         victim = others_than(cluster, leader)[0]
@@ -155,7 +155,7 @@ def test_writes_go_on_meanwhile_and_none_is_missing(tmp_path: Any) -> None:
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_read_that_meets_it_waits_for_the_other_file(tmp_path: Any) -> None:
+def test_a_read_of_a_damaged_page_waits_for_the_repair(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
@@ -175,7 +175,7 @@ def test_a_read_that_meets_it_waits_for_the_other_file(tmp_path: Any) -> None:
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_page_that_is_needed_to_start(tmp_path: Any) -> None:
+def test_a_damaged_first_page_is_repaired_at_start(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         await leader.crash()
@@ -188,7 +188,7 @@ def test_a_page_that_is_needed_to_start(tmp_path: Any) -> None:
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_page_is_not_taken_for_sound_because_its_checksum_was_damaged_before(
+def test_damage_is_detected_after_the_checksum_file_was_damaged(
     tmp_path: Any,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -211,8 +211,10 @@ def test_a_page_is_not_taken_for_sound_because_its_checksum_was_damaged_before(
 
 
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
-def test_a_power_cut_at_any_moment_of_the_exchange(tmp_path: Any, limits: ReplicaLimits) -> None:
-    """What it leaves is what a torn checkpoint leaves, or the damage, which is found again."""
+def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
+    tmp_path: Any, limits: ReplicaLimits
+) -> None:
+    """The result is like a torn checkpoint, or the damaged file, which is detected again."""
 
     async def scene(cluster: SimCluster) -> None:
         victim = others_than(cluster, await filled(cluster))[0]
@@ -256,7 +258,7 @@ def test_a_power_cut_at_any_moment_of_the_exchange(tmp_path: Any, limits: Replic
 
 
 @pytest.mark.parametrize("of", ["etcd", "all", "app"])
-def test_a_copy_for_a_client_finds_it_and_waits_for_the_other_file(tmp_path: Any, of: str) -> None:
+def test_a_copy_that_meets_damage_waits_for_the_repair(tmp_path: Any, of: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         await write(await made(cluster), "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
         victim = others_than(cluster, await filled(cluster))[0]
@@ -274,12 +276,12 @@ def test_a_copy_for_a_client_finds_it_and_waits_for_the_other_file(tmp_path: Any
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_copy_says_what_is_wrong_if_no_other_file_comes(tmp_path: Any) -> None:
+def test_a_copy_reports_the_damage_if_no_repair_happens(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         victim, *others = others_than(cluster, await filled(cluster))
         page = damage(victim)
         for member in [*others, leader_of(cluster)]:
-            member.disk.free = 0  # so they give no copy
+            member.disk.free = 0  # so that they refuse to make a copy
         with pytest.raises(DamagedPage) as caught:
             await victim.replica.copy_primary()
         assert caught.value.page == page
@@ -288,7 +290,7 @@ def test_a_copy_says_what_is_wrong_if_no_other_file_comes(tmp_path: Any) -> None
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_who_leads_again_while_the_other_file_comes_lets_another_lead(tmp_path: Any) -> None:
+def test_a_member_that_regains_leadership_during_a_repair_transfers_it_again(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         victim, other = others_than(cluster, await filled(cluster))
         arrives = asyncio.Event()
@@ -313,8 +315,8 @@ def test_who_leads_again_while_the_other_file_comes_lets_another_lead(tmp_path: 
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_member_that_had_no_whole_file_may_have_one_since(tmp_path: Any) -> None:
-    """Both others were found damaged, but never at once."""
+def test_a_source_that_was_damaged_is_retried(tmp_path: Any) -> None:
+    """Both other members report damage, but never in the same round."""
 
     async def scene(cluster: SimCluster) -> None:
         victim, *others = others_than(cluster, await filled(cluster))
@@ -340,8 +342,8 @@ def test_a_member_that_had_no_whole_file_may_have_one_since(tmp_path: Any) -> No
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_snapshot_for_a_member_that_is_behind_finds_it(tmp_path: Any) -> None:
-    """The leader does not send the page; another leads, and sends its own."""
+def test_a_snapshot_detects_damage_on_the_leader(tmp_path: Any) -> None:
+    """The leader does not send the damaged page. Another member takes over and sends its own."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
@@ -359,7 +361,7 @@ def test_a_snapshot_for_a_member_that_is_behind_finds_it(tmp_path: Any) -> None:
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_write_that_meets_it_is_executed_by_the_next_leader(tmp_path: Any) -> None:
+def test_a_write_that_meets_damage_is_executed_by_the_next_leader(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         await leader.crash()
@@ -378,7 +380,7 @@ def test_a_write_that_meets_it_is_executed_by_the_next_leader(tmp_path: Any) -> 
 
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
 @pytest.mark.parametrize("offset", [None, 17])
-def test_a_file_that_is_gone_or_no_database(
+def test_a_missing_or_invalid_file_is_repaired(
     tmp_path: Any, offset: int | None, limits: ReplicaLimits
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -401,14 +403,14 @@ def test_a_file_that_is_gone_or_no_database(
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
 @pytest.mark.parametrize("offset", [None, 17])
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_damaged_file_of_a_database_that_is_dropped_later_in_the_log(
+def test_a_damaged_file_is_tolerated_if_the_log_drops_its_database(
     tmp_path: Any, offset: int | None, limits: ReplicaLimits, size: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, 2)")
         if size > 1:
-            await put_many(leader, "k", 40, 10)  # more than the short log keeps
+            await put_many(leader, "k", 40, 10)  # more than the short log retains
         await cluster.settle()
         for member in cluster.members:
             await member.replica.checkpoint()
@@ -436,7 +438,7 @@ def test_a_damaged_file_of_a_database_that_is_dropped_later_in_the_log(
     play(tmp_path, scene, limits=limits, size=size)
 
 
-def test_alone_a_server_says_what_to_do(tmp_path: Any) -> None:
+def test_a_single_server_with_damage_stops_with_a_remedy(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
         await filled(cluster)
@@ -450,7 +452,7 @@ def test_alone_a_server_says_what_to_do(tmp_path: Any) -> None:
     play(tmp_path, scene, limits=QUIET, size=1)
 
 
-def test_alone_a_server_whose_log_has_the_creation_of_a_lost_file_says_what_to_do(
+def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creation(
     tmp_path: Any,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -467,7 +469,7 @@ def test_alone_a_server_whose_log_has_the_creation_of_a_lost_file_says_what_to_d
     play(tmp_path, scene, limits=LONG_LOG, size=1)
 
 
-def test_if_all_files_are_damaged_who_knows_of_that_says_what_to_do(tmp_path: Any) -> None:
+def test_a_member_stops_with_a_remedy_if_all_copies_are_damaged(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         for number, member in enumerate(cluster.members):
@@ -483,8 +485,8 @@ def test_if_all_files_are_damaged_who_knows_of_that_says_what_to_do(tmp_path: An
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_who_joins_has_nothing_to_give_yet(tmp_path: Any) -> None:
-    """It waits for a snapshot of the file that is damaged; the server must not wait for it."""
+def test_a_joiner_is_not_a_source_for_a_repair(tmp_path: Any) -> None:
+    """The joiner waits for a snapshot of the damaged file, so the server must not wait for it."""
 
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
@@ -499,7 +501,7 @@ def test_who_joins_has_nothing_to_give_yet(tmp_path: Any) -> None:
     play(tmp_path, scene, limits=QUIET, size=1)
 
 
-def test_a_member_without_room_for_a_copy_lets_nobody_make_one(tmp_path: Any) -> None:
+def test_a_member_without_space_requests_no_copy(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         victim = others_than(cluster, await filled(cluster))[0]
         damage(victim)
@@ -524,8 +526,8 @@ def test_a_member_without_room_for_a_copy_lets_nobody_make_one(tmp_path: Any) ->
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_what_is_written_until_another_file_comes_is_not_in_memory(tmp_path: Any) -> None:
-    """Nothing can be put into a file that SQLite can not open."""
+def test_writes_during_a_long_repair_do_not_accumulate_in_memory(tmp_path: Any) -> None:
+    """A file that SQLite cannot open cannot be checkpointed."""
 
     async def scene(cluster: SimCluster) -> None:
         victim = others_than(cluster, await filled(cluster))[0]
@@ -549,7 +551,7 @@ def test_what_is_written_until_another_file_comes_is_not_in_memory(tmp_path: Any
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_what_is_learned_of_a_large_file_is_stored_on_the_way(
+def test_new_checksums_of_a_large_file_are_stored_during_the_scrub(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosted_database, "MAX_UNSAVED_CHECKSUMS", 8)
@@ -558,7 +560,7 @@ def test_what_is_learned_of_a_large_file_is_stored_on_the_way(
         member = others_than(cluster, await filled(cluster))[0]
         await member.crash()
         path = file_of(member, "etcd").removesuffix(".sqlite") + ".sums"
-        member.disk.unlink(path)  # as the first release leaves it
+        member.disk.unlink(path)  # the first release wrote no checksums
         await member.start()
         await cluster.settle()
         etcd = member.parts.databases.hosted[0]
@@ -575,7 +577,7 @@ def test_what_is_learned_of_a_large_file_is_stored_on_the_way(
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_two_at_once_have_the_file_of_the_third(tmp_path: Any) -> None:
+def test_two_damaged_members_are_repaired_from_the_third(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         await filled(cluster)
         victims = cluster.members[:2]
@@ -590,7 +592,7 @@ def test_two_at_once_have_the_file_of_the_third(tmp_path: Any) -> None:
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_nothing_is_left_of_a_copy_for_a_database_that_is_dropped(tmp_path: Any) -> None:
+def test_dropping_a_database_deletes_its_partial_download(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
@@ -599,7 +601,7 @@ def test_nothing_is_left_of_a_copy_for_a_database_that_is_dropped(tmp_path: Any)
             await member.replica.checkpoint()
         victim = others_than(cluster, leader_of(cluster))[0]
         for member in others_than(cluster, victim):
-            member.disk.free = 0  # so they give no copy
+            member.disk.free = 0  # so that they refuse to make a copy
         damage(victim, "app")
         await victim.parts.scrubber.scrub_all()
         folder = f"{victim.path}/healing"
@@ -611,12 +613,12 @@ def test_nothing_is_left_of_a_copy_for_a_database_that_is_dropped(tmp_path: Any)
     play(tmp_path, scene, limits=QUIET)
 
 
-def test_a_leader_that_is_slow_for_a_while_still_has_a_whole_file(tmp_path: Any) -> None:
+def test_a_slow_leader_does_not_count_as_damaged(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         (victim,) = others_than(cluster, leader)
         assert victim.first_index > 1
-        as_usual = slow_down(leader, "files", 20.0)  # a piece takes longer than anybody waits
+        as_usual = slow_down(leader, "files", 20.0)  # every chunk times out
         damage(victim)
         await victim.parts.scrubber.scrub_all()
         await asyncio.sleep(120.0)

@@ -1,4 +1,4 @@
-"""A database file is replaced while a large transaction is under way."""
+"""The repair of a database file during a multi-part transaction."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.replica.test_replica_parts import (
 )
 
 
-def test_the_file_comes_between_the_parts(tmp_path: Path) -> None:
+def test_a_file_is_repaired_between_two_parts(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         for member in cluster.members:
@@ -38,7 +38,7 @@ def test_the_file_comes_between_the_parts(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_the_first_parts_came_with_a_snapshot(tmp_path: Path) -> None:
+def test_a_file_is_repaired_after_the_first_parts_came_with_a_snapshot(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         behind, other = others_than(cluster, leader)

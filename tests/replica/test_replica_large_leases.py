@@ -1,4 +1,4 @@
-"""A lease with more keys than an entry of the log can delete ends in parts, and stays ended."""
+"""A lease with more keys than one entry can delete expires in parts, and cannot be revived."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class BetweenParts:
-    """The port of a replica, on which ``scene`` runs once behind the first part of an expiry."""
+    """Wraps a replica, and runs ``scene`` once after the first part of an expiry."""
 
     def __init__(self, inner: Any, scene: Callable[[], Awaitable[None]]) -> None:
         self._inner, self._scene = inner, scene
@@ -93,7 +93,7 @@ def play_with_leases(
     play(folder, whole, limits=LIMITS)
 
 
-def test_it_expires_some_keys_at_a_time(tmp_path: Path) -> None:
+def test_a_large_lease_expires_a_few_keys_at_a_time(tmp_path: Path) -> None:
     async def scene(_cluster: SimCluster, leader: SimReplica, service: LeaseService) -> None:
         await fill(leader, service)
         await put(leader, b"other", b"stays")
@@ -108,7 +108,7 @@ def test_it_expires_some_keys_at_a_time(tmp_path: Path) -> None:
     play_with_leases(tmp_path, scene)
 
 
-def test_it_expires_with_users_too(tmp_path: Path) -> None:
+def test_a_large_lease_expires_with_authentication_enabled(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         service = lease_service(cluster, leader)
@@ -127,10 +127,10 @@ def test_it_expires_with_users_too(tmp_path: Path) -> None:
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_another_lease_of_the_same_id_is_left_alone(tmp_path: Path) -> None:
+def test_a_new_lease_with_the_same_id_is_not_expired(tmp_path: Path) -> None:
     async def scene(_cluster: SimCluster, leader: SimReplica, service: LeaseService) -> None:
         async def grant_again() -> None:
-            middle = b"%0300d" % (ATTACHED * 2 // 3)  # all at once would be too much
+            middle = b"%0300d" % (ATTACHED * 2 // 3)  # one deletion would be too large
             for first, end in ((b"0", middle), (middle, b"1")):
                 deletion = rpc_pb2.DeleteRangeRequest(key=first, range_end=end)
                 await leader.kv.delete_range(deletion)
@@ -148,7 +148,7 @@ def test_another_lease_of_the_same_id_is_left_alone(tmp_path: Path) -> None:
     play_with_leases(tmp_path, scene)
 
 
-def test_it_takes_no_keys_once_it_has_lost_some(tmp_path: Path) -> None:
+def test_a_partly_expired_lease_accepts_no_keys(tmp_path: Path) -> None:
     found: list[Any] = []
 
     async def scene(_cluster: SimCluster, leader: SimReplica, service: LeaseService) -> None:
@@ -164,7 +164,7 @@ def test_it_takes_no_keys_once_it_has_lost_some(tmp_path: Path) -> None:
     play_with_leases(tmp_path, scene)
 
 
-def test_no_leader_renews_what_has_lost_keys(tmp_path: Path) -> None:
+def test_a_new_leader_does_not_renew_a_partly_expired_lease(tmp_path: Path) -> None:
     ttl_s = 50  # far more than an election
 
     async def scene(cluster: SimCluster) -> None:
@@ -189,7 +189,7 @@ def test_no_leader_renews_what_has_lost_keys(tmp_path: Path) -> None:
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_it_is_not_renewed_after_a_pause_in_one_leadership(tmp_path: Path) -> None:
+def test_a_partly_expired_lease_is_not_renewed_after_a_rollback(tmp_path: Path) -> None:
     answers: list[int] = []
 
     async def scene(_cluster: SimCluster, leader: SimReplica, service: LeaseService) -> None:

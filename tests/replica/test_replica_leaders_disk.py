@@ -1,4 +1,4 @@
-"""A leader whose disk stands still goes on with the disks of the others."""
+"""A leader whose disk has stalled keeps committing with the followers' disks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STANDS_STILL_S = 30.0
 SOON_S = 1.0
 
 
-def test_nobody_waits_for_a_leaders_disk_if_the_others_write(tmp_path: Path) -> None:
+def test_requests_do_not_wait_for_the_leaders_stalled_disk(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"before")
@@ -34,14 +34,14 @@ def test_nobody_waits_for_a_leaders_disk_if_the_others_write(tmp_path: Path) -> 
         await asyncio.sleep(STANDS_STILL_S / 2)
         await put(leader, b"after")
         assert leader.log.last_index() < leader.replica.applied_index
-        assert leader_of(cluster) is leader  # under another one its clients would wait
+        assert leader_of(cluster) is leader  # under another leader, its clients would wait
         as_before()
         await assert_identical(cluster)
 
     play(tmp_path, scene)
 
 
-def test_what_a_leader_has_answered_outlives_its_disk(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_crash_of_the_stalled_leader(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         slow_down(leader, "log", STANDS_STILL_S)
@@ -56,7 +56,7 @@ def test_what_a_leader_has_answered_outlives_its_disk(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_checkpoint_waits_until_the_log_on_the_same_disk_has_what_it_writes(
+def test_a_checkpoint_waits_until_the_local_log_has_its_entries(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -77,7 +77,7 @@ def test_a_checkpoint_waits_until_the_log_on_the_same_disk_has_what_it_writes(
     play(tmp_path, scene)
 
 
-def test_a_disk_that_stands_still_for_long_costs_the_leadership_and_no_memory(
+def test_a_long_stall_transfers_leadership_and_keeps_memory_bounded(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -96,7 +96,7 @@ def test_a_disk_that_stands_still_for_long_costs_the_leadership_and_no_memory(
     play(tmp_path, scene)
 
 
-def test_a_change_that_waits_for_the_leaders_disk_is_made_by_another_leader(
+def test_a_catalog_change_blocked_by_the_stall_is_applied_by_another_leader(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -114,7 +114,7 @@ def test_a_change_that_waits_for_the_leaders_disk_is_made_by_another_leader(
     play(tmp_path, scene)
 
 
-def test_who_waits_for_a_log_that_will_not_grow_is_told(tmp_path: Path) -> None:
+def test_waiters_for_the_log_fail_when_the_driver_stops(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         slow_down(leader, "log", SOON_S)

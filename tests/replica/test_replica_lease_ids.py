@@ -1,4 +1,4 @@
-"""A lease that has the id of one that has just ended is another lease: it lives its own time."""
+"""A lease that reuses the id of one that has just ended gets its own full TTL."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def assert_lives(service: LeaseService) -> None:
     assert (await service.keep_alive(rpc_pb2.LeaseKeepAliveRequest(ID=LEASE))).TTL == LONG_S
 
 
-def test_it_is_granted_right_after_many_were_revoked_at_once(tmp_path: Path) -> None:
+def test_an_id_is_reused_right_after_many_revocations(tmp_path: Path) -> None:
     async def scene(_cluster: SimCluster, leader: SimReplica, service: LeaseService) -> None:
         many = range(1, 101)
         await asyncio.gather(*(grant(service, lease, SHORT_S) for lease in many))
@@ -63,7 +63,7 @@ def play_race(folder: Path, *, expiry_last: bool) -> None:
                 return await expire(lease, guard)
             raced.append(lease)
             clients.append(loop.create_task(put(leader, b"busy")))
-            await asyncio.sleep(0)  # the writer is at work: what follows shares the next batch
+            await asyncio.sleep(0)  # the writer is busy, so what follows shares a batch
             clients.append(loop.create_task(revoke(service, LEASE)))
             if expiry_last:
                 clients.append(loop.create_task(grant(service, LEASE, LONG_S)))
@@ -89,9 +89,9 @@ def play_race(folder: Path, *, expiry_last: bool) -> None:
     play_with_leases(folder, scene)
 
 
-def test_it_is_granted_in_the_batch_in_which_the_old_one_is_found_gone(tmp_path: Path) -> None:
+def test_an_id_is_reused_in_the_batch_that_expires_the_old_lease(tmp_path: Path) -> None:
     play_race(tmp_path, expiry_last=False)
 
 
-def test_it_is_granted_just_before_the_old_one_is_to_expire(tmp_path: Path) -> None:
+def test_an_id_is_reused_just_before_the_old_lease_expires(tmp_path: Path) -> None:
     play_race(tmp_path, expiry_last=True)

@@ -1,4 +1,4 @@
-"""What etcd would answer to a membership change that must not happen."""
+"""Invalid membership changes are refused with the same errors as in etcd."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_a_member_is_removed_as_etcd_would(
         (member(4, name="", learner=True), True, False),
     ],
 )
-def test_everybody_begins_as_a_learner_and_only_who_was_added_as_one_stays_one(
+def test_every_new_member_starts_as_a_learner_and_only_an_added_learner_stays_one(
     asked_for: Member, stays: bool, let_in: bool
 ) -> None:
     newcomer = as_new_learner(asked_for)
@@ -124,7 +124,7 @@ def test_everybody_begins_as_a_learner_and_only_who_was_added_as_one_stays_one(
     assert (newcomer.stays_learner, newcomer.is_self_joined) == (stays, let_in)
 
 
-def test_what_is_known_of_a_learner_is_kept_where_earlier_versions_read_a_learner() -> None:
+def test_older_releases_read_every_kind_of_learner_as_a_learner() -> None:
     stays, plain, voter = member(4, stays=True), member(5, learner=True), member(6)
     there = catalog(stays, plain, replace(plain, id=7, is_self_joined=True), voter)
     assert decode(encode(there)) == there
@@ -141,13 +141,13 @@ def test_an_update_by_a_leader_of_an_earlier_version_does_not_make_a_learner_vot
     assert after.member(4) == member(4, name="new", stays=True)
 
 
-def test_an_update_that_comes_after_the_removal_brings_nobody_back() -> None:
+def test_an_update_after_a_removal_does_not_restore_the_member() -> None:
     there = catalog(*STARTED[:2], removed=(3,))
     context = MemberChangeContext(b"", member(3), "")
     assert apply_member_change(there, ConfChange(ConfChangeKind.UPDATE_NODE, 3), context) == there
 
 
-def test_removing_a_member_again_names_it_once() -> None:
+def test_a_repeated_removal_records_the_id_once() -> None:
     once = catalog(*STARTED).without_member(3)
     assert once.without_member(3) == once
     assert once.removed_member_ids == (3,)
@@ -155,7 +155,7 @@ def test_removing_a_member_again_names_it_once() -> None:
 
 @dataclass
 class Core:
-    """The Raft core as far as membership asks it."""
+    """The part of the Raft core that ``MembershipChanger`` uses."""
 
     has_pending_conf_change: bool = False
     drops: bool = False

@@ -1,4 +1,4 @@
-"""Small gaps of the rule tests that hand-made breakages showed."""
+"""Tests for gaps in the invariant tests that mutation testing revealed."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_commit_index_one_below_the_base_is_refused() -> None:
         require_base_committed(datadir, "etcd", 8, 7)
 
 
-def test_only_the_entry_of_this_very_term_and_index_needs_no_injection(tmp_path: Path) -> None:
+def test_injection_is_skipped_only_for_the_exact_term_and_index(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         hosted = leader_of(cluster).hosted[0]
         own = SpeculativeBatch(3, 100, hosted.db.position(), b"", hosted.batch_number)
@@ -73,7 +73,7 @@ def test_only_the_entry_of_this_very_term_and_index_needs_no_injection(tmp_path:
     play(tmp_path, scene)
 
 
-def test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log(tmp_path: Path) -> None:
+def test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "before", 40)
@@ -83,7 +83,7 @@ def test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log(tmp_path: 
         started = []
 
         def pinned(**options: Any) -> CheckpointResult:
-            """Return what a reader on an old snapshot makes of a checkpoint."""
+            """Report an incomplete checkpoint, as a reader on an old snapshot would cause."""
             started.append(1)
             found = checkpoint(**options)
             return CheckpointResult(False, found.frames)
@@ -105,7 +105,7 @@ def test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log(tmp_path: 
     play(tmp_path, scene)
 
 
-def test_a_slow_installation_is_not_acknowledged_ahead(tmp_path: Path) -> None:
+def test_a_slow_installation_is_not_acknowledged_early(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
@@ -127,7 +127,7 @@ def test_a_slow_installation_is_not_acknowledged_ahead(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_frames_that_come_while_an_image_is_copied_are_not_in_it(tmp_path: Path) -> None:
+def test_frames_applied_during_a_copy_are_not_in_the_copy(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
@@ -144,14 +144,14 @@ def test_frames_that_come_while_an_image_is_copied_are_not_in_it(tmp_path: Path)
     play(tmp_path, scene)
 
 
-def test_a_read_round_alone_does_not_answer_what_rests_on_an_uncommitted_batch(
+def test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k", b"old")
         for member in others_than(cluster, leader):
-            slow_down(member, "raft-log", 0.2)  # heartbeats are answered long before appends
+            slow_down(member, "raft-log", 0.2)  # heartbeats are acknowledged long before appends
         writing = asyncio.create_task(put(leader, b"k", b"new"))
         (hosted,) = leader.hosted
         await cluster.wait_for(lambda: len(hosted.speculation) == 1, "a batch in flight")
@@ -159,7 +159,8 @@ def test_a_read_round_alone_does_not_answer_what_rests_on_an_uncommitted_batch(
         change = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"k"))
         request = rpc_pb2.TxnRequest(compare=[unequal], success=[change])
         below = hosted.batch_number
-        crowd = cluster.limits.min_pipelined_batch_commands  # fewer would wait for the batch below
+        # Fewer would wait for the previous batch.
+        crowd = cluster.limits.min_pipelined_batch_commands
         comparing = [asyncio.ensure_future(leader.kv.txn(request)) for _ in range(crowd)]
         await cluster.wait_for(lambda: hosted.batch_number > below, "they run on top of it")
         assert not writing.done()
@@ -188,7 +189,7 @@ def test_a_batch_has_its_number_before_readers_can_see_it(tmp_path: Path) -> Non
     play(tmp_path, scene)
 
 
-def test_a_read_waits_for_a_round_begun_after_it_came_and_until_that_is_applied() -> None:
+def test_a_read_waits_until_a_round_started_after_it_is_applied() -> None:
     async def scene() -> None:
         begun: list[bytes] = []
         applied: list[tuple[int, Callable[[], None]]] = []
@@ -233,7 +234,7 @@ def test_nothing_is_committed_before_the_followers_disks_have_it(tmp_path: Path)
     play(tmp_path, scene)
 
 
-def test_a_vote_in_a_term_that_was_known_already_survives_a_power_cut(tmp_path: Path) -> None:
+def test_a_vote_in_an_already_known_term_survives_a_power_cut(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         voter, candidate = others_than(cluster, leader)
@@ -264,7 +265,7 @@ def test_a_vote_in_a_term_that_was_known_already_survives_a_power_cut(tmp_path: 
 def test_a_new_database_survives_a_power_cut(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        await put(leader, b"k")  # it is created, and never checkpointed yet
+        await put(leader, b"k")  # the database exists but was never checkpointed
         for member in cluster.members:
             await cluster.wait_for(lambda m=member: m.primary is not None, "it has that")
             member.disk._random = NothingSurvives()
@@ -276,7 +277,7 @@ def test_a_new_database_survives_a_power_cut(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_snapshot_that_can_not_be_installed_is_never_acknowledged(tmp_path: Path) -> None:
+def test_a_snapshot_that_cannot_be_installed_is_never_acknowledged(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
@@ -299,14 +300,14 @@ def test_a_snapshot_that_can_not_be_installed_is_never_acknowledged(tmp_path: Pa
     play(tmp_path, scene)
 
 
-def test_a_cluster_is_founded_with_one_database_whatever_its_creation_sets_off(
+def test_the_primary_database_is_created_once_despite_reentrant_role_checks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     progressed = EntryApplier.after_apply
 
     async def after_a_tick(applier: EntryApplier) -> None:
         if applier._databases.primary is None:
-            applier._driver.tick()  # whoever looks at the core's outputs next checks the leadership
+            applier._driver.tick()  # the next processing of outputs checks the role
         await progressed(applier)
 
     monkeypatch.setattr(EntryApplier, "after_apply", after_a_tick)

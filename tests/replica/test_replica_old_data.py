@@ -1,4 +1,4 @@
-"""An older copy of a member's disk is put back: one line for the operator, and the others go on."""
+"""A member whose disk is restored from an older copy stops with a remedy; the rest continue."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ async def _why_it_ended(member: SimReplica) -> str:
 
 
 async def _replace(cluster: SimCluster, member: SimReplica) -> None:
-    """Do what the line says, but for the new member."""
+    """Remove the member as the error advises, without adding a new one."""
     await member.crash()
     leader = await cluster.wait_for(lambda: cluster.leader, "a leader of the others")
     await leader.replica.remove_member(member.number)
     cluster.members.remove(member)
 
 
-def test_a_member_with_older_data_ends_and_says_what_to_do(tmp_path: Path) -> None:
+def test_a_member_with_older_data_stops_with_a_remedy(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         victim = others_than(cluster, leader)[0]
@@ -76,9 +76,10 @@ def test_a_member_with_older_data_ends_and_says_what_to_do(tmp_path: Path) -> No
 
 
 async def _lose_what_one_member_knows(cluster: SimCluster, restarts: int = 0) -> SimReplica:
-    """Let ``known`` be acknowledged by two members, one of which then forgets it; return the other.
+    """Commit writes on two members, then restore one of them from an older copy.
 
-    It is down when this returns, and the two others have a leader.
+    Returns the member that still has the writes. It is down, and the other two have elected a
+    leader.
     """
     knows = leader_of(cluster)
     forgets, away = others_than(cluster, knows)
@@ -87,7 +88,7 @@ async def _lose_what_one_member_knows(cluster: SimCluster, restarts: int = 0) ->
     await settle_follower(cluster, away)
     old = _copy(forgets)
     await away.crash()
-    for _ in range(restarts):  # each brings a later term, of which the one that is away is unaware
+    for _ in range(restarts):  # each restart raises the term while the third member is down
         await knows.crash()
         await forgets.crash()
         await knows.start()
@@ -105,8 +106,8 @@ async def _lose_what_one_member_knows(cluster: SimCluster, restarts: int = 0) ->
 
 
 @pytest.mark.parametrize("writes", [0, 40])
-def test_who_knows_what_was_lost_ends_and_the_majority_goes_on(tmp_path: Path, writes: int) -> None:
-    """``writes`` of the others come before it is back: none, or more than it has itself."""
+def test_a_member_with_entries_that_the_majority_lost_stops(tmp_path: Path, writes: int) -> None:
+    """The majority makes ``writes`` new writes first: none, or more than the member has."""
 
     async def scene(cluster: SimCluster) -> None:
         knows = await _lose_what_one_member_knows(cluster)
@@ -116,7 +117,7 @@ def test_who_knows_what_was_lost_ends_and_the_majority_goes_on(tmp_path: Path, w
         await put(leader, b"k", b"new")
         await knows.start()
         reads = []
-        for _ in range(3000):  # no linearizable read may show what the others lack
+        for _ in range(3000):  # no linearizable read may return the lost value
             if knows.stopped_by is not None:
                 break
             reading = asyncio.ensure_future(outcome_of(get(knows, b"k")))
@@ -138,8 +139,8 @@ def test_who_knows_what_was_lost_ends_and_the_majority_goes_on(tmp_path: Path, w
     play(tmp_path, scene)
 
 
-def test_who_led_later_terms_and_comes_back_does_not_take_the_cluster_over(tmp_path: Path) -> None:
-    """By Raft's rules the later term would win, over all that the majority has written since."""
+def test_a_returning_member_with_later_terms_does_not_take_over(tmp_path: Path) -> None:
+    """By Raft's rules alone, its later term would overwrite all that the majority wrote since."""
 
     async def scene(cluster: SimCluster) -> None:
         knows = await _lose_what_one_member_knows(cluster, restarts=3)
@@ -154,10 +155,10 @@ def test_who_led_later_terms_and_comes_back_does_not_take_the_cluster_over(tmp_p
     play(tmp_path, scene)
 
 
-def test_who_knows_what_was_lost_long_ago_takes_a_snapshot_and_shows_nothing_of_it(
+def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(
     tmp_path: Path,
 ) -> None:
-    """The others' log begins behind all that it has: nothing is left to compare."""
+    """The majority's log starts after the member's last entry, so there is nothing to compare."""
 
     async def scene(cluster: SimCluster) -> None:
         knows = await _lose_what_one_member_knows(cluster)
@@ -173,7 +174,7 @@ def test_who_knows_what_was_lost_long_ago_takes_a_snapshot_and_shows_nothing_of_
     play(tmp_path, scene)
 
 
-def test_a_majority_put_back_gets_everything_again_from_the_one_that_has_it(tmp_path: Path) -> None:
+def test_a_restored_majority_catches_up_from_the_member_with_all_entries(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         knows = leader_of(cluster)
         others = others_than(cluster, knows)
@@ -195,7 +196,7 @@ def test_a_majority_put_back_gets_everything_again_from_the_one_that_has_it(tmp_
 
 
 def _put_back_in_part(member: SimReplica, old: SimulatedDisk, folder: str) -> None:
-    """Replace the files of one folder, as somebody might who restores only "the database"."""
+    """Restore the files of one directory, like an operator who restores only "the database"."""
     for path, content in old.files().items():
         if path.startswith(f"{member.path}/{folder}/"):
             inode = member.disk._names[path]
@@ -203,9 +204,7 @@ def _put_back_in_part(member: SimReplica, old: SimulatedDisk, folder: str) -> No
 
 
 @pytest.mark.parametrize("trimmed", [False, True])
-def test_database_files_of_an_earlier_time_are_brought_up_by_the_log_or_refused(
-    tmp_path: Path, trimmed: bool
-) -> None:
+def test_older_database_files_are_replayed_or_refused(tmp_path: Path, trimmed: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         victim = others_than(cluster, leader)[0]
@@ -231,13 +230,13 @@ def test_database_files_of_an_earlier_time_are_brought_up_by_the_log_or_refused(
     play(tmp_path, scene)
 
 
-def test_the_error_stops_the_process_by_one_line_and_older_members_read_it() -> None:
+def test_data_out_of_step_is_fatal_and_older_members_can_decode_it() -> None:
     error = DataOutOfStep(reason="x")
     assert isinstance(error, Fatal)
     assert isinstance(error, StartRefused)
     name, values = to_wire(error)
     assert isinstance(from_wire([name, values]), DataOutOfStep)
-    unknown = DqliteError.registry.pop(name)  # as in a version that does not have it
+    unknown = DqliteError.registry.pop(name)  # as in a release without this error
     try:
         assert isinstance(from_wire([name, values]), PeerFailed)
     finally:

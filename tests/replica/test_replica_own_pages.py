@@ -1,4 +1,4 @@
-"""A member that needs a snapshot takes from its own files what has not changed."""
+"""A member that needs a snapshot reuses the unchanged pages of its own files."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ PAGE = 512
         ([1, 0, 1, 0], [(6, 7), (8, 9)]),
     ],
 )
-def test_what_is_lacking_is_sent_in_runs(own: list[int], runs: list[tuple[int, int]]) -> None:
+def test_missing_pages_are_sent_as_contiguous_ranges(
+    own: list[int], runs: list[tuple[int, int]]
+) -> None:
     found = page_reuse.missing_ranges(bytes(own), 5 * PAGE, PAGE, 100 * PAGE)
     assert list(found) == [(start * PAGE, end * PAGE) for start, end in runs]
 
@@ -41,7 +43,9 @@ def _sent_to(cluster: SimCluster, number: int) -> int:
 
 
 @pytest.mark.parametrize("knows", [True, False], ids=["knows the call", "an earlier version"])
-def test_who_was_away_for_long_gets_what_has_changed(tmp_path: Path, knows: bool) -> None:
+def test_a_member_that_was_down_for_long_receives_only_changed_pages(
+    tmp_path: Path, knows: bool
+) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away = others_than(cluster, leader)[0]
@@ -65,11 +69,11 @@ def test_who_was_away_for_long_gets_what_has_changed(tmp_path: Path, knows: bool
     play(tmp_path, scene)
 
 
-def test_who_is_asked_again_while_it_still_looks_goes_on(tmp_path: Path) -> None:
+def test_a_transfer_resumes_if_the_digests_are_resent_during_the_search(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away = others_than(cluster, leader)[0]
-        await leader.replica.databases.create("app")  # and nobody changes it: all of it is there
+        await leader.replica.databases.create("app")  # never changed, so all pages are reused
         await put_many(leader, "old", 30)
         await assert_identical(cluster)
         await away.crash()

@@ -1,4 +1,4 @@
-"""Transactions that fill several entries: one commit for everybody, whatever comes between them."""
+"""Multi-part transactions commit atomically on every member, whatever happens between parts."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ LIMITS = replace(
     multi_part_threshold_bytes=8 * KIB,
     max_part_frames_bytes=4 * KIB,
     max_parts_in_flight=4,
-    max_message_bytes=1,  # each part travels alone
-    max_appends_in_flight=2,  # and brings news of those before
+    max_message_bytes=1,  # each part is sent in its own message
+    max_appends_in_flight=2,  # so later parts carry the commit of earlier ones
     apply_delay_s=0.0,
 )
 ROWS = 40
@@ -57,11 +57,11 @@ def play(folder: Path, scene: Callable[[SimCluster], Awaitable[None]], **fields:
 
 
 async def filled(cluster: SimCluster) -> SimReplica:
-    """Make a database whose rows are all old, on every member; return the leader."""
+    """Create a database whose rows all start with "old" on every member; return the leader."""
     leader = await made(cluster)
     await write(leader, "app", FILL)
     await cluster.settle()
-    await asyncio.sleep(11)  # a snapshot may have been sent, for which the log is kept a moment
+    await asyncio.sleep(11)  # wait until the log is no longer retained for a snapshot
     return leader_of(cluster)
 
 
@@ -77,13 +77,13 @@ def parts_in(member: SimReplica) -> list[TransactionPartEntry]:
 
 
 def begun(member: SimReplica) -> int:
-    """Return how many parts the member has seen of a transaction whose end it has not."""
+    """Return how many parts of an incomplete transaction the member has applied."""
     hosted = member.database("app")
     return len(hosted.partial_indexes or ()) if hosted is not None else 0
 
 
 def deafen_after_snapshot(cluster: SimCluster, member: SimReplica) -> None:
-    """Let the member hear of nothing that comes behind the next snapshot."""
+    """Drop all messages to the member after it has received the next snapshot."""
     taking = member.parts.snapshot_receiver.take_for_install
 
     def take(message: Message) -> IncomingSnapshot:
@@ -101,7 +101,7 @@ def parts_files(member: SimReplica) -> list[str]:
 async def update_begun(
     cluster: SimCluster, leader: SimReplica, parts: int = 5
 ) -> tuple[asyncio.Task[Any], SimReplica]:
-    """Write all rows anew until a follower has applied some parts; return it."""
+    """Start rewriting all rows; return the task and a follower that has applied some parts."""
     writing = asyncio.create_task(outcome_of(write(leader, "app", UPDATE)))
     while not (found := [m for m in others_than(cluster, leader) if begun(m) >= parts]):
         assert not writing.done()
@@ -109,7 +109,7 @@ async def update_begun(
     return writing, found[0]
 
 
-def test_one_transaction_in_many_entries_is_one_commit_everywhere(tmp_path: Path) -> None:
+def test_a_multi_part_transaction_is_atomic_on_every_member(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         seen = set()
@@ -134,7 +134,7 @@ def test_one_transaction_in_many_entries_is_one_commit_everywhere(tmp_path: Path
     play(tmp_path, scene)
 
 
-def test_a_file_that_lacks_it_needs_the_log_from_its_first_part(tmp_path: Path) -> None:
+def test_the_log_is_retained_from_the_first_part_until_the_checkpoint(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         for member in cluster.members:
@@ -151,7 +151,7 @@ def test_a_file_that_lacks_it_needs_the_log_from_its_first_part(tmp_path: Path) 
     play(tmp_path, scene)
 
 
-def test_nobody_waits_for_the_checkpoint_of_a_large_transaction(tmp_path: Path) -> None:
+def test_writes_do_not_wait_for_the_checkpoint_of_a_large_transaction(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         await write(leader, "app", UPDATE)
@@ -170,10 +170,10 @@ def test_nobody_waits_for_the_checkpoint_of_a_large_transaction(tmp_path: Path) 
     play(tmp_path, scene, limits=replace(LIMITS, wal_soft_limit_bytes=32 * KIB))
 
 
-def test_one_after_the_other_leave_room_for_the_next(
+def test_consecutive_large_transactions_keep_the_wal_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each is there before the file has the last one, and has more pages than move in a moment."""
+    """Each commits before the previous one is checkpointed, and is too large to move at once."""
     monkeypatch.setattr("dqlite_py.vfs.frames._MAX_MOVED_FRAMES", 50)
 
     async def scene(cluster: SimCluster) -> None:
@@ -181,13 +181,14 @@ def test_one_after_the_other_leave_room_for_the_next(
         app = hosted_by(leader, "app").db
         for _ in range(10):
             await write(leader, "app", UPDATE)
-            assert len(app._wal.page_images) <= 3 * 2 * ROWS  # each has two pages a row
+            # Each transaction has two pages per row.
+            assert len(app._wal.page_images) <= 3 * 2 * ROWS
         await assert_identical(cluster)
 
     play(tmp_path, scene)
 
 
-def test_a_snapshot_takes_the_place_of_parts_that_came_before(tmp_path: Path) -> None:
+def test_a_snapshot_replaces_parts_that_were_already_injected(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         writing, follower = await update_begun(cluster, leader)
@@ -206,12 +207,12 @@ def test_a_snapshot_takes_the_place_of_parts_that_came_before(tmp_path: Path) ->
     play(tmp_path, scene, limits=replace(LIMITS, catch_up_entries=0, catch_up_bytes=0))
 
 
-def test_without_its_last_part_it_has_no_effect(tmp_path: Path) -> None:
+def test_a_transaction_without_its_last_part_has_no_effect(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         writing, follower = await update_begun(cluster, leader)
         isolate(cluster, leader)
-        assert isinstance(await writing, NotLeader)  # so it may be sent elsewhere
+        assert isinstance(await writing, NotLeader)  # so it may be retried on another member
         new = await cluster.wait_for(
             lambda: cluster.leader if cluster.leader is not leader else None, "another leader"
         )
@@ -225,7 +226,7 @@ def test_without_its_last_part_it_has_no_effect(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_the_next_leader_ends_what_it_has_all_parts_of(tmp_path: Path) -> None:
+def test_the_next_leader_commits_a_transaction_whose_parts_it_has(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         writing = asyncio.create_task(outcome_of(write(leader, "app", UPDATE)))
@@ -243,7 +244,7 @@ def test_the_next_leader_ends_what_it_has_all_parts_of(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_member_that_starts_between_the_parts_finds_them_in_its_log(tmp_path: Path) -> None:
+def test_a_member_that_restarts_between_parts_replays_them(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         writing, follower = await update_begun(cluster, leader)
@@ -252,7 +253,7 @@ def test_a_member_that_starts_between_the_parts_finds_them_in_its_log(tmp_path: 
         await writing
         await follower.start()
         isolate(cluster, follower)
-        await follower.replica.wait_ready()  # what it knows to be committed is in place
+        await follower.replica.wait_ready()  # the committed parts have been replayed
         assert await kinds(follower) == ["old"]
         cluster.network.heal()
         await settle_follower(cluster, follower)
@@ -282,8 +283,8 @@ def test_a_checkpoint_between_the_parts_keeps_them_in_the_log(tmp_path: Path) ->
     play(tmp_path, scene, limits=replace(LIMITS, catch_up_entries=0, catch_up_bytes=0))
 
 
-def test_it_is_taken_back_for_a_snapshot_that_its_parts_wait_for(tmp_path: Path) -> None:
-    """Whoever asked hears that it had no effect, and may ask again."""
+def test_a_transaction_is_rolled_back_if_its_commit_waits_for_a_snapshot(tmp_path: Path) -> None:
+    """The client gets an error that means "no effect", and may retry."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
@@ -295,7 +296,7 @@ def test_it_is_taken_back_for_a_snapshot_that_its_parts_wait_for(tmp_path: Path)
             await member.replica.checkpoint()
         await leader.replica.checkpoint()
         writing, _ = await update_begun(cluster, leader)
-        for member in others[:2]:  # no more is committed without the one that is behind
+        for member in others[:2]:  # now a quorum needs the member that is behind
             await member.crash()
         assert begun(leader) or begun(others[2])
         await behind.start()
@@ -314,10 +315,11 @@ def test_it_is_taken_back_for_a_snapshot_that_its_parts_wait_for(tmp_path: Path)
 
 
 @pytest.mark.parametrize("whole", [False, True])
-def test_a_snapshot_between_the_parts_brings_those_before_it(tmp_path: Path, whole: bool) -> None:
-    """The next leader can commit nothing before somebody far behind has it.
+def test_a_snapshot_between_parts_includes_the_earlier_ones(tmp_path: Path, whole: bool) -> None:
+    """The next leader can commit nothing until a member that is far behind has caught up.
 
-    If it has the last part, the transaction takes effect on both, else on none.
+    If that leader has the last part, the transaction takes effect on both members, otherwise on
+    neither.
     """
 
     async def scene(cluster: SimCluster) -> None:
@@ -365,7 +367,7 @@ def test_a_snapshot_between_the_parts_brings_those_before_it(tmp_path: Path, who
     play(tmp_path, scene, limits=limits)
 
 
-def test_a_log_may_begin_within_a_transaction_that_the_file_holds(tmp_path: Path) -> None:
+def test_the_log_may_start_inside_a_checkpointed_transaction(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         await write(leader, "app", UPDATE)
@@ -383,7 +385,7 @@ def test_a_log_may_begin_within_a_transaction_that_the_file_holds(tmp_path: Path
     play(tmp_path, scene, limits=replace(LIMITS, catch_up_entries=5))
 
 
-def test_others_read_and_write_while_the_parts_are_on_their_way(tmp_path: Path) -> None:
+def test_other_requests_proceed_while_parts_replicate(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         writing, follower = await update_begun(cluster, leader)
@@ -399,7 +401,7 @@ def test_others_read_and_write_while_the_parts_are_on_their_way(tmp_path: Path) 
     play(tmp_path, scene)
 
 
-def test_what_comes_between_waits_for_a_few_parts_only(tmp_path: Path) -> None:
+def test_only_a_few_parts_are_in_flight(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         writing = asyncio.create_task(write(leader, "app", UPDATE))
@@ -414,7 +416,7 @@ def test_what_comes_between_waits_for_a_few_parts_only(tmp_path: Path) -> None:
 
 
 def test_a_power_cut_leaves_a_leader_with_some_parts_or_all(tmp_path: Path) -> None:
-    """Its log is written a few parts at a time. Alone, it goes on with what it has."""
+    """The log is written a few parts at a time, so a single server recovers any prefix of them."""
 
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
@@ -439,7 +441,7 @@ def test_a_power_cut_leaves_a_leader_with_some_parts_or_all(tmp_path: Path) -> N
     play(tmp_path, scene, size=1)
 
 
-def test_more_than_every_member_has_memory_for_is_refused(tmp_path: Path) -> None:
+def test_a_transaction_beyond_the_size_limit_is_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await filled(cluster)
         with pytest.raises(RequestTooLarge):
@@ -455,7 +457,7 @@ def test_more_than_every_member_has_memory_for_is_refused(tmp_path: Path) -> Non
 
 
 class ReleasedReplica(SimReplica):
-    """One of a version that can not read transactions in parts."""
+    """A member whose release may not support multi-part transactions."""
 
     def settings(self) -> ReplicaSettings:
         older = self.number == 2 and self.lives == 1
@@ -464,7 +466,7 @@ class ReleasedReplica(SimReplica):
 
 
 class MixedCluster(SimCluster):
-    """Its second member is upgraded by a restart."""
+    """A cluster whose second member is upgraded by its first restart."""
 
     def make_member(self, number: int) -> SimReplica:
         return ReleasedReplica(self, number)

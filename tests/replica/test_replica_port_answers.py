@@ -1,4 +1,4 @@
-"""What a replica says of itself, and the transfers of leadership that it refuses."""
+"""A replica's status, and the leadership transfers that it refuses."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster
 
 
-def test_a_replica_tells_its_state_and_refuses_impossible_transfers(tmp_path: Path) -> None:
+def test_a_replica_reports_its_status_and_refuses_impossible_transfers(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = SimCluster(5, tmp_path / "run")
         await cluster.start()

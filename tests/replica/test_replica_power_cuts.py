@@ -1,4 +1,4 @@
-"""A joiner, and a member that gets a snapshot, lose power at each operation of the disk in turn."""
+"""A joiner and a snapshot recipient survive a power cut at each of their disk operations."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.kit.sim_scenes import assert_identical, others_than, play, put_many
 from tests.replica.test_replica_databases import made, write
 from tests.simulation.sizes import TIGHT_LIMITS
 
-LAST = 300  # operations of a join
+LAST = 300  # disk operations in a join
 
 
 async def start(member: SimReplica, cut: int) -> None:
-    """Cut the power at that operation; start again if it has not got through, with half as many."""
+    """Start a member with a power cut at operation ``cut``, halving that until a start succeeds."""
     while True:
         member.disk.cut_power_at = member.disk.changes + cut if cut else None
         try:
@@ -33,7 +33,7 @@ async def start(member: SimReplica, cut: int) -> None:
 
 
 async def survive(member: SimReplica, cut: int) -> None:
-    """Let a member come up, losing power once as it starts and once as it does so again."""
+    """Bring a member up, with one power cut during its start and another during its restart."""
     for operations in (cut, cut // 3):
         await start(member, operations)
         with suppress(TimeoutError):
@@ -72,11 +72,11 @@ def play_cut(folder: Path, cut: int) -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, LAST, 60))
-def test_a_member_comes_up_though_its_power_goes_meanwhile(tmp_path: Path, cut: int) -> None:
+def test_a_member_recovers_from_a_power_cut_while_joining(tmp_path: Path, cut: int) -> None:
     play_cut(tmp_path, cut)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("cut", range(LAST))
-def test_a_member_comes_up_wherever_its_power_goes(tmp_path: Path, cut: int) -> None:
+def test_a_member_recovers_from_a_power_cut_at_every_operation(tmp_path: Path, cut: int) -> None:
     play_cut(tmp_path, cut)

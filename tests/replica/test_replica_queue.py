@@ -1,4 +1,4 @@
-"""The pipeline's queue by itself: what is refused, what ends unanswered, what fails the replica."""
+"""The write pipeline's queues in isolation: limits, deadlines, cancellation and fatal errors."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LIMITS = replace(ReplicaLimits(), max_queue_commands=2, max_queue_bytes=100, max
 
 
 class Writer:
-    """Runs no SQL: each batch changes nothing, or fails as told."""
+    """A fake writer thread: each batch changes nothing, or fails with ``error``."""
 
     def __init__(self) -> None:
         self.error: Exception | None = None
@@ -51,7 +51,7 @@ class Writer:
 
 
 class World:
-    """A pipeline that leads, on a database and a replica that only take notes."""
+    """A leader's pipeline with a fake database and a fake replica that record calls."""
 
     def __init__(self) -> None:
         self.writer = Writer()
@@ -128,7 +128,7 @@ def test_full_queue_refuses_by_count_and_by_bytes() -> None:
     run(course)
 
 
-def test_command_that_waited_too_long_ends_without_having_run() -> None:
+def test_a_command_past_its_deadline_fails_without_running() -> None:
     async def course(world: World) -> None:
         old = world.pipeline.submit("old", 60)
         world.now_s = LIMITS.request_timeout_s / 2
@@ -137,7 +137,7 @@ def test_command_that_waited_too_long_ends_without_having_run() -> None:
         world.pipeline.expire_requests()
         with pytest.raises(RequestTimeout):
             await old
-        other = world.pipeline.submit("other", 60)  # its bytes were given back
+        other = world.pipeline.submit("other", 60)  # the expired command freed its bytes
         world.pipeline.resume_batches()
         assert [await young, await other] == ["young", "other"]
 
@@ -154,7 +154,7 @@ def test_batch_ends_before_the_command_that_would_make_it_too_large() -> None:
     run(course)
 
 
-def test_commands_of_one_turn_of_the_loop_share_a_batch_unless_they_came_alone_before() -> None:
+def test_commands_of_one_loop_iteration_share_a_batch_unless_the_load_was_serial() -> None:
     async def course(world: World) -> None:
         world.pipeline.resume_batches()
         for came in (1, 2):
@@ -166,7 +166,7 @@ def test_commands_of_one_turn_of_the_loop_share_a_batch_unless_they_came_alone_b
     run(course)
 
 
-def test_steps_share_no_batch_and_take_turns_with_all_others() -> None:
+def test_maintenance_steps_run_alone_and_alternate_with_other_commands() -> None:
     async def course(world: World) -> None:
         submit, order = world.pipeline.submit, list[str]()
         answers = [submit(name, 1, is_step=True) for name in ("first step", "second step")]
@@ -183,7 +183,7 @@ def test_steps_share_no_batch_and_take_turns_with_all_others() -> None:
     run(course)
 
 
-def test_a_step_that_nobody_wants_any_more_holds_up_no_command() -> None:
+def test_a_cancelled_step_blocks_no_command() -> None:
     async def course(world: World) -> None:
         step, answer = world.pipeline.submit("step", 1, is_step=True), world.pipeline.submit("a", 1)
         step.cancel()
@@ -194,7 +194,7 @@ def test_a_step_that_nobody_wants_any_more_holds_up_no_command() -> None:
     run(course)
 
 
-def test_steps_wait_for_a_checkpoint_that_has_much_to_write_and_others_do_not() -> None:
+def test_only_steps_wait_for_a_large_pending_checkpoint() -> None:
     async def course(world: World) -> None:
         world.pipeline.resume_batches()
         world.database.wal_bytes = LIMITS.max_maintenance_wal_bytes
@@ -202,7 +202,7 @@ def test_steps_wait_for_a_checkpoint_that_has_much_to_write_and_others_do_not() 
         assert await world.pipeline.submit("a", 1) == "a"
         await asyncio.sleep(1)
         assert not step.done()
-        world.database.checkpointed_wal_bytes = 1  # all that is left may be kept by readers
+        world.database.checkpointed_wal_bytes = 1  # readers may pin the checkpointed pages
         world.pipeline.run_next_batch()
         async with asyncio.timeout(1):
             assert await step == "step"
@@ -210,7 +210,7 @@ def test_steps_wait_for_a_checkpoint_that_has_much_to_write_and_others_do_not() 
     run(course)
 
 
-def test_a_step_does_not_wait_for_commands_whose_callers_have_gone() -> None:
+def test_a_step_does_not_wait_for_cancelled_commands() -> None:
     async def course(world: World) -> None:
         submit = world.pipeline.submit
         first = submit("first step", 1, is_step=True)
@@ -219,7 +219,7 @@ def test_a_step_does_not_wait_for_commands_whose_callers_have_gone() -> None:
         world.pipeline.pause_batches()
         gone, second = submit("gone", 1), submit("second step", 1, is_step=True)
         gone.cancel()
-        await asyncio.sleep(0.1)  # until nothing else would begin a batch
+        await asyncio.sleep(0.1)  # until nothing else would start a batch
         world.pipeline.resume_batches()
         async with asyncio.timeout(1):
             assert await second == "second step"
@@ -227,7 +227,7 @@ def test_a_step_does_not_wait_for_commands_whose_callers_have_gone() -> None:
     run(course)
 
 
-def test_command_whose_caller_has_gone_does_not_run() -> None:
+def test_a_cancelled_command_does_not_run() -> None:
     async def course(world: World) -> None:
         gone = world.pipeline.submit("gone", 1)
         gone.cancel()
@@ -254,7 +254,7 @@ def test_command_too_large_for_an_entry_is_refused_alone() -> None:
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-def test_error_under_a_batch_fails_the_replica_even_after_leadership_ended(stopped: bool) -> None:
+def test_an_error_in_a_batch_stops_the_replica_even_after_leadership_is_lost(stopped: bool) -> None:
     async def course(world: World) -> None:
         error = InvariantBroken(detail="the file contradicts itself")
         world.writer.error, world.writer.held = error, asyncio.Event()
@@ -270,7 +270,7 @@ def test_error_under_a_batch_fails_the_replica_even_after_leadership_ended(stopp
     run(course)
 
 
-def test_batches_that_fail_to_begin_fail_the_replica() -> None:
+def test_an_error_while_starting_a_batch_stops_the_replica() -> None:
     async def course(world: World) -> None:
         error = InvariantBroken(detail="no room to ask for")
         world.room = error
@@ -281,7 +281,7 @@ def test_batches_that_fail_to_begin_fail_the_replica() -> None:
     run(course)
 
 
-def test_nobody_waits_for_a_drain_that_was_given_up() -> None:
+def test_a_cancelled_drain_does_not_affect_other_waiters() -> None:
     async def course(world: World) -> None:
         world.writer.held = asyncio.Event()
         answer = world.pipeline.submit("a", 1)

@@ -1,4 +1,4 @@
-"""Reads take turns by connection, by the time that they take, and stop when nobody waits."""
+"""Fair scheduling of reads by connection and by duration, and their cancellation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BIG_S, SMALL_S = 1.0, 0.001
 
 
 class TimedWorker:
-    """A thread whose jobs say how long they take."""
+    """A fake thread whose jobs return the number of seconds that they take."""
 
     def __init__(self) -> None:
         self.jobs: list[ReadCancellation] = []
@@ -43,7 +43,7 @@ class TimedWorker:
 
 
 class Client:
-    """A connection that reads."""
+    """A stand-in for a client connection."""
 
 
 class Scene:
@@ -89,7 +89,7 @@ def test_a_flood_of_long_reads_delays_another_client_by_one_of_them_at_most() ->
         await begun(flood)
         await scene.ask(other, "other", SMALL_S)
         assert scene.ended_s["other"][0] <= BIG_S + 2 * SMALL_S
-        # From then on the flood is known for what it is, and one thread is free of it.
+        # The flooder's reads are now known to be slow, so one thread is kept free of them.
         for _ in range(50):
             before_s = asyncio.get_running_loop().time()
             await scene.ask(other, "other", SMALL_S)
@@ -101,7 +101,7 @@ def test_a_flood_of_long_reads_delays_another_client_by_one_of_them_at_most() ->
 
 
 @pytest.mark.parametrize("cost_s", [0.02, 0.005])
-def test_two_clients_have_the_same_time_whatever_a_read_of_theirs_costs(cost_s: float) -> None:
+def test_two_clients_get_equal_time_regardless_of_the_cost_of_their_reads(cost_s: float) -> None:
     async def main() -> None:
         scene, one, two = Scene(threads=1), Client(), Client()
         dear = scene.flood(one, 200, cost_s)
@@ -117,7 +117,7 @@ def test_two_clients_have_the_same_time_whatever_a_read_of_theirs_costs(cost_s: 
     play(main)
 
 
-def test_many_clients_take_turns() -> None:
+def test_many_clients_are_served_round_robin() -> None:
     async def main() -> None:
         scene = Scene(threads=1)
         clients = [Client() for _ in range(5)]
@@ -129,7 +129,7 @@ def test_many_clients_take_turns() -> None:
     play(main)
 
 
-def test_who_was_away_has_saved_up_nothing() -> None:
+def test_an_idle_client_accumulates_no_credit() -> None:
     async def main() -> None:
         scene, steady, late = Scene(threads=1), Client(), Client()
         flood = scene.flood(steady, 1_000, SMALL_S)
@@ -143,7 +143,7 @@ def test_who_was_away_has_saved_up_nothing() -> None:
     play(main)
 
 
-def test_long_reads_use_every_thread_but_one_and_a_lone_thread_too() -> None:
+def test_long_reads_leave_one_thread_free_unless_there_is_only_one() -> None:
     async def main(threads: int, at_once: int) -> None:
         scene, client = Scene(threads), Client()
         await scene.ask(client, "first", BIG_S)
@@ -157,7 +157,7 @@ def test_long_reads_use_every_thread_but_one_and_a_lone_thread_too() -> None:
     play(lambda: main(1, 1))
 
 
-def test_a_read_that_is_given_up_while_it_waits_never_begins() -> None:
+def test_a_read_cancelled_while_waiting_never_starts() -> None:
     async def main() -> None:
         scene, client = Scene(threads=1), Client()
         first = scene.ask(client, "first", SMALL_S)
@@ -174,7 +174,7 @@ def test_a_read_that_is_given_up_while_it_waits_never_begins() -> None:
     play(main)
 
 
-def test_a_read_that_is_given_up_while_it_runs_is_told_to_stop() -> None:
+def test_a_read_cancelled_while_running_is_interrupted() -> None:
     async def main() -> None:
         scene, client = Scene(threads=1), Client()
         running = scene.ask(client, "running", BIG_S)
@@ -189,7 +189,7 @@ def test_a_read_that_is_given_up_while_it_runs_is_told_to_stop() -> None:
     play(main)
 
 
-def test_what_waits_is_bounded_at_the_cost_of_the_longest_queue(
+def test_the_longest_queue_loses_reads_when_too_many_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
@@ -210,7 +210,7 @@ def test_what_waits_is_bounded_at_the_cost_of_the_longest_queue(
     play(main)
 
 
-def test_a_client_that_takes_no_answers_has_no_turn_until_it_does() -> None:
+def test_a_client_with_unsent_responses_is_skipped_until_it_catches_up() -> None:
     async def main() -> None:
         scene, slow, other = Scene(threads=1), client_context.ClientState(), Client()
         first = scene.ask(slow, "first", SMALL_S)
@@ -230,7 +230,7 @@ def test_a_client_that_takes_no_answers_has_no_turn_until_it_does() -> None:
     play(main)
 
 
-def test_reads_that_are_held_back_count_and_end_with_the_database(
+def test_held_back_reads_count_against_the_limit_and_fail_on_close(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
@@ -250,7 +250,7 @@ def test_reads_that_are_held_back_count_and_end_with_the_database(
     play(main)
 
 
-def test_a_closed_database_fails_what_has_not_begun() -> None:
+def test_closing_fails_the_reads_that_have_not_started() -> None:
     async def main() -> None:
         scene, client = Scene(threads=1), Client()
         reads = scene.flood(client, 3, SMALL_S)

@@ -1,4 +1,4 @@
-"""What a hostile reading of the replica found; each was a defect once."""
+"""Regression tests for defects that a code review of the replica found."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import leader_of, others_than, play, put, put_many
 
 
-def test_a_snapshot_and_the_append_behind_it_arrive_in_one_turn(tmp_path: Path) -> None:
+def test_a_snapshot_and_the_next_append_may_arrive_in_one_loop_iteration(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
@@ -79,7 +79,7 @@ def test_an_error_in_a_callback_stops_the_replica(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_writers_go_on_when_the_hard_limit_ends(tmp_path: Path) -> None:
+def test_writes_resume_after_the_hard_limit(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         loop = asyncio.get_running_loop()
@@ -128,8 +128,10 @@ def test_a_confirmed_read_that_is_never_applied_times_out() -> None:
 
 
 @pytest.mark.parametrize("lone", [False, True])
-def test_who_reads_alone_begins_a_round_at_once_and_others_share_the_next(lone: bool) -> None:
-    """A lone member confirms itself before the round has quite begun."""
+def test_a_single_reader_starts_a_round_immediately_and_concurrent_ones_share_one(
+    lone: bool,
+) -> None:
+    """The only member of a cluster confirms a round before ``begin`` has returned."""
 
     def begin(context: bytes) -> None:
         begun.append(context)
@@ -162,7 +164,7 @@ def test_who_reads_alone_begins_a_round_at_once_and_others_share_the_next(lone: 
     run_virtual(scene)
 
 
-def test_a_confirmed_read_ends_with_the_replica() -> None:
+def test_a_confirmed_read_fails_when_the_replica_stops() -> None:
     async def scene() -> None:
         waiting: list[Callable[[], None]] = []
         barrier, reading = _barrier(asyncio.get_running_loop(), waiting)
@@ -175,7 +177,7 @@ def test_a_confirmed_read_ends_with_the_replica() -> None:
     run_virtual(scene)
 
 
-def test_a_round_is_confirmed_however_slowly_it_is_answered() -> None:
+def test_a_round_is_confirmed_by_a_response_that_arrives_after_a_retry() -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
         found: list[Exception | None] = []
@@ -191,7 +193,7 @@ def test_a_round_is_confirmed_however_slowly_it_is_answered() -> None:
             begin=answer_late,
             when_applied=lambda _index, then: then(),
         )
-        for _ in range(2):  # the second while the first is asked again
+        for _ in range(2):  # the second reader joins while the first round is resent
             barrier.join(found.append)
             for _ in range(9):
                 await asyncio.sleep(0.1)

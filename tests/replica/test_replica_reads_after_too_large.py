@@ -1,4 +1,4 @@
-"""A batch that is too large for an entry has changed nothing: no read may wait for it."""
+"""A batch that was too large for an entry changed nothing, so no read may wait for it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20, max_transaction_f
 LARGE = "INSERT INTO t(b) VALUES(zeroblob(700000))"
 
 
-def test_reads_do_not_wait_while_a_transaction_comes_before_the_rerun(tmp_path: Path) -> None:
+def test_reads_do_not_wait_for_a_retry_that_is_queued_behind_a_transaction(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         databases, loop = leader.replica.databases, asyncio.get_running_loop()
@@ -22,7 +22,7 @@ def test_reads_do_not_wait_while_a_transaction_comes_before_the_rerun(tmp_path: 
         writing = [asyncio.ensure_future(write(leader, "app", LARGE)) for _ in range(2)]
         holding = asyncio.ensure_future(databases.begin_transaction("app", 5.0))
         await asyncio.sleep(0.1)
-        first.roll_back()  # now both writes run, together; then it is the transaction's turn
+        first.roll_back()  # both writes run as one batch, then the transaction gets the lock
         second = await holding
         assert not any(one.done() for one in writing)
         began_s = loop.time()
@@ -35,7 +35,7 @@ def test_reads_do_not_wait_while_a_transaction_comes_before_the_rerun(tmp_path: 
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_reads_do_not_wait_for_a_rerun_that_nobody_wants_any_more(tmp_path: Path) -> None:
+def test_reads_do_not_wait_for_a_cancelled_retry(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         databases = leader.replica.databases

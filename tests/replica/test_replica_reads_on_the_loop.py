@@ -1,4 +1,4 @@
-"""Short reads run on the event loop, and see what is committed (rule 4)."""
+"""Short reads run inline on the event loop, and see only committed data."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_speculation_is_never_seen_on_the_loop(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_the_number_moves_with_each_write_here_and_on_followers(tmp_path: Path) -> None:
+def test_the_last_write_index_advances_on_the_leader_and_on_followers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
         follower = others_than(cluster, leader)[0].replica.databases
@@ -73,7 +73,7 @@ def test_the_number_moves_with_each_write_here_and_on_followers(tmp_path: Path) 
     play(tmp_path, scene)
 
 
-def test_only_databases_of_users_are_read_on_the_loop(tmp_path: Path) -> None:
+def test_only_user_databases_are_read_inline(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         databases = (await made(cluster)).replica.databases
         assert databases.read_inline("etcd", lambda session: 1) is None
@@ -83,7 +83,7 @@ def test_only_databases_of_users_are_read_on_the_loop(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_disk_that_fails_a_read_on_the_loop_fails_the_replica(tmp_path: Path) -> None:
+def test_a_disk_error_during_an_inline_read_stops_the_replica(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
 

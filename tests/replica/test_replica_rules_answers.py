@@ -1,4 +1,4 @@
-"""No answer leaves before what it rests on is committed (rule 4)."""
+"""No response is sent before what it depends on is committed (invariant "respond after commit")."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.kit.sim_scenes import (
 
 
 async def put_if_value(member: SimReplica, key: bytes, wanted: bytes, value: bytes) -> bool:
-    """Put ``value`` if the key's value is ``wanted``; whether it was."""
+    """Put ``value`` if the key's current value is ``wanted``; return whether it was."""
     compare = rpc_pb2.Compare(
         key=key, target=rpc_pb2.Compare.VALUE, result=rpc_pb2.Compare.EQUAL, value=wanted
     )
@@ -45,7 +45,7 @@ async def other_leader(cluster: SimCluster, old: SimReplica) -> SimReplica:
 
 
 async def depose_unnoticed(cluster: SimCluster, old: SimReplica) -> SimReplica:
-    """Let another member be elected at once; ``old`` is cut off and believes that it leads."""
+    """Have another member elected immediately, while the partitioned ``old`` believes it leads."""
     heir = others_than(cluster, old)[0]
     heir.driver.step(
         Message(
@@ -60,7 +60,7 @@ async def depose_unnoticed(cluster: SimCluster, old: SimReplica) -> SimReplica:
     return heir
 
 
-def test_a_deposed_leader_does_not_answer_a_failed_compare_from_its_old_state(
+def test_a_deposed_leader_does_not_fail_a_compare_from_its_stale_state(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -69,12 +69,12 @@ def test_a_deposed_leader_does_not_answer_a_failed_compare_from_its_old_state(
         isolate(cluster, old)
         new = await depose_unnoticed(cluster, old)
         await put(new, b"k", b"new")
-        assert old.replica.is_leader  # so it believes
+        assert old.replica.is_leader  # it has not noticed yet
         comparing = asyncio.create_task(put_if_value(old, b"k", b"new", b"newest"))
         await asyncio.sleep(0.2)
         assert not comparing.done()
         cluster.network.heal()
-        # It began after b"new" was acknowledged: "failed" would be an answer from the past.
+        # The request began after b"new" was acknowledged, so a failed compare would be stale.
         assert await comparing is True
         assert await get(new, b"k") == b"newest"
         await assert_identical(cluster)
@@ -98,7 +98,7 @@ def test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived(tmp_path: P
         assert await put_if_value(leader, b"k", b"other", b"new") is False
         assert len(begun) == 1
         assert begun[0] >= arrived_s
-        deafen(cluster, leader)  # its heartbeats are not answered: nobody confirms that it leads
+        deafen(cluster, leader)  # it gets no heartbeat responses, so nothing is confirmed
         comparing = asyncio.create_task(outcome_of(put_if_value(leader, b"k", b"other", b"new")))
         await asyncio.sleep(0.5)
         assert not comparing.done()
@@ -109,7 +109,7 @@ def test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived(tmp_path: P
 
 
 class SlowLogs(SimCluster):
-    """Members whose logs take longer to write than a read round."""
+    """A cluster whose log writes take longer than a ReadIndex round."""
 
     async def start(self) -> None:
         await super().start()
@@ -147,7 +147,7 @@ def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
         assert not any(task.done() for task in comparing)
         cluster.network.heal()
         assert isinstance(await writing, LeaderChanged)
-        # The speculative value never was: the first compare that is repeated finds b"old".
+        # The speculative value was rolled back, so the first retried compare finds b"old".
         assert (await asyncio.gather(*comparing)).count(True) == 1
         assert await get(new, b"k") == b"newest"
         await assert_identical(cluster)
@@ -155,7 +155,7 @@ def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
     play(tmp_path, scene)
 
 
-def test_a_gated_read_never_returns_what_is_rolled_back_later(tmp_path: Path) -> None:
+def test_a_committed_read_never_returns_data_that_is_rolled_back(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         tables = LeaseStore(old.replica, old.machine)
@@ -182,7 +182,7 @@ def test_a_gated_read_never_returns_what_is_rolled_back_later(tmp_path: Path) ->
     play(tmp_path, scene)
 
 
-def test_a_gated_read_returns_what_it_saw_once_that_is_committed(tmp_path: Path) -> None:
+def test_a_committed_read_returns_once_its_data_is_committed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         tables = LeaseStore(leader.replica, leader.machine)
@@ -231,7 +231,9 @@ def test_a_follower_reads_its_own_forwarded_write_even_serializably(tmp_path: Pa
     play(tmp_path, scene)
 
 
-def test_a_linearizable_read_on_a_cut_off_leader_waits_for_the_present(tmp_path: Path) -> None:
+def test_a_linearizable_read_on_a_partitioned_leader_returns_the_current_value(
+    tmp_path: Path,
+) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"k", b"old")

@@ -1,4 +1,7 @@
-"""Damaged files and failing disks: who refuses, and in which words (rule 12)."""
+"""Damaged files prevent the start, and a failing disk stops the member.
+
+See the invariants "refuse damaged files" and "fail-stop".
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ def lose_log(member: SimReplica) -> str:
 
 
 def is_kept(name: str) -> bool:
-    """Tell whether a refused start has no business with the file."""
+    """Return whether a refused start must leave this file unchanged."""
     return "LOCK" not in name and not name.endswith(".tmp")
 
 
@@ -116,7 +119,7 @@ def test_a_member_refuses_damaged_files_with_one_line_that_names_them(
     play(tmp_path, scene)
 
 
-def test_a_failing_disk_stops_the_member_and_the_others_go_on(tmp_path: Path) -> None:
+def test_a_failing_disk_stops_the_member_and_the_cluster_continues(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"before")

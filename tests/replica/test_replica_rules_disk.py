@@ -1,4 +1,7 @@
-"""What is durable before what: restarts, checkpoints, trimming (rules 2, 3, 5)."""
+"""The order of durable writes in restarts, checkpoints and log trimming.
+
+See the invariants "replay before SQL", "durable base" and "manifest before trim".
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,7 @@ def test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it(
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
-        await put_many(old, "k", 50)  # the commit index goes to disk with some of them
+        await put_many(old, "k", 50)  # some of these appends also write the commit index
         isolate(cluster, old)
         writing = asyncio.create_task(outcome_of(put(old, b"uncommitted")))
         await cluster.wait_for(
@@ -147,7 +150,7 @@ def test_a_commit_index_below_a_base_refuses_to_start(tmp_path: Path, entries: i
     play(tmp_path, scene)
 
 
-def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes(
+def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -184,7 +187,7 @@ def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes(
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_the_base_is_that_of_the_checkpoints_beginning(tmp_path: Path, leads: bool) -> None:
+def test_the_base_is_sampled_when_the_checkpoint_starts(tmp_path: Path, leads: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         member = leader if leads else others_than(cluster, leader)[0]
@@ -195,7 +198,7 @@ def test_the_base_is_that_of_the_checkpoints_beginning(tmp_path: Path, leads: bo
         hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 0.5)
         checkpointing = asyncio.create_task(member.replica.checkpoint())
         await asyncio.sleep(0.1)
-        await put_many(leader, "meanwhile", 5)  # admitted: the checkpoint's limit is fixed
+        await put_many(leader, "meanwhile", 5)  # admitted, because the base is already fixed
         await checkpointing
         assert hosted.base_index == sampled
         await settle_follower(cluster, member)
@@ -240,7 +243,7 @@ def test_the_log_starts_with_the_members_and_databases_of_that_index(tmp_path: P
         assert [m.name for m in catalog.members] == ["n1", "early", "n3"]
         isolate(cluster, member)
         await member.start()
-        # Nothing but its own files tells it of members and databases now.
+        # It can learn of members and databases only from its own files now.
         await member.replica.wait_ready()
         assert [m.name for m in member.replica.members()][:2] == ["n1", "early"]
         assert [record.name for record in member.catalog.databases] == ["etcd"]
@@ -291,5 +294,5 @@ async def checkpoint_with_cut(
         assert isinstance(started, PowerCut | DqliteError), started
 
 
-def test_a_new_database_comes_from_its_entry_with_one_content_everywhere() -> None:
+def test_a_new_database_has_the_same_first_page_on_every_member() -> None:
     assert Database.create_empty_image(1024) == Database.create_empty_image(1024)

@@ -1,4 +1,4 @@
-"""Page images are valid on one log prefix only (rule 1), and unknown is not failed."""
+"""Speculation and leader changes (invariants "exact prefix" and "unknown is not failed")."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
 ) -> None:
     monkeypatch.setattr(
         SimWorker, "run_inline_if_idle", SimWorker.run
-    )  # no job escapes the delay by chance
+    )  # no job runs inline and avoids the delay
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         heir = others_than(cluster, old)[0]
-        slow_down(heir, "writer", 0.3)  # it acknowledges entries but is late to apply them
+        slow_down(heir, "writer", 0.3)  # it acknowledges entries but applies them late
         for number in range(8):
             await put(old, f"k{number}".encode())
         transfer = asyncio.create_task(old.replica.transfer_leadership(heir.number))
@@ -81,7 +81,7 @@ def test_members_stop_rather_than_apply_frames_of_another_prefix(
         def stopped() -> list[BaseException]:
             return [m.stopped_by for m in cluster.members if m.stopped_by is not None]
 
-        # The third may never hear that the entry is committed.
+        # The third member may never learn that the entry is committed.
         await cluster.wait_for(lambda: len(stopped()) >= 2, "two members stopped")
         for error in stopped():
             assert isinstance(error, InvariantBroken)
@@ -91,7 +91,7 @@ def test_members_stop_rather_than_apply_frames_of_another_prefix(
     play(tmp_path, scene)
 
 
-def test_a_proposal_stands_in_the_term_it_was_made_for(tmp_path: Path) -> None:
+def test_a_proposal_for_an_earlier_term_is_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         before = leader.last_index
@@ -101,7 +101,7 @@ def test_a_proposal_stands_in_the_term_it_was_made_for(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_frames_are_never_forwarded_nor_taken_from_others(tmp_path: Path) -> None:
+def test_proposals_are_neither_forwarded_nor_accepted_from_peers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
@@ -119,14 +119,14 @@ def test_frames_are_never_forwarded_nor_taken_from_others(tmp_path: Path) -> Non
     play(tmp_path, scene)
 
 
-def test_a_dropped_proposal_is_rolled_back_and_the_write_done_once_elsewhere(
+def test_a_dropped_proposal_is_rolled_back_and_its_write_is_retried_once(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away = others_than(cluster, leader)[0]
         await put(leader, b"before")
-        await away.crash()  # a transfer to it never ends, and meanwhile proposals are dropped
+        await away.crash()  # proposals are dropped while a transfer to it is pending
         leader.raw.transfer_leader(away.number)
         writing = asyncio.create_task(put(leader, b"k"))
         hosted = leader.primary
@@ -167,12 +167,12 @@ def test_what_an_isolated_leader_executed_is_rolled_back(tmp_path: Path) -> None
 
 
 def test_an_old_leaders_own_entry_is_injected_after_its_rollback(tmp_path: Path) -> None:
-    """Its outcome is unknown to the client, and it is neither lost nor executed again."""
+    """The client gets an unknown outcome, and the write is neither lost nor executed twice."""
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"before")
-        deafen(cluster, old)  # the entry gets out, but no acknowledgement comes back
+        deafen(cluster, old)  # the entry is sent, but no acknowledgement returns
         writing = asyncio.create_task(outcome_of(put(old, b"k")))
         assert isinstance(await writing, LeaderChanged)
         hosted = old.primary
@@ -209,13 +209,13 @@ def test_a_write_not_yet_proposed_is_executed_by_the_next_leader_once(tmp_path: 
     play(tmp_path, scene)
 
 
-def test_a_leader_that_was_deposed_refuses_what_it_did_not_propose(tmp_path: Path) -> None:
+def test_a_deposed_leader_refuses_writes_that_it_did_not_propose(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         pipeline = old.pipeline
         assert pipeline is not None
         slow_down(old, "writer", 1.0)
-        every = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")  # never on the event loop
+        every = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")  # never runs inline
         writing = asyncio.create_task(outcome_of(old.kv.delete_range(every)))
         await asyncio.sleep(0.1)
         assert pipeline.pending_commands == 1

@@ -1,4 +1,7 @@
-"""Bounded memory under load, failures inside a batch, derived memory (rules 7, 8, 9)."""
+"""Bounded memory under load, failures inside a batch, and in-memory state.
+
+See the invariants "non-blocking checkpoints", "batch isolation" and "rebuild derived state".
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ def test_constant_load_does_not_grow_the_virtual_wal(tmp_path: Path, leads: bool
         leader = leader_of(cluster)
         watched = leader if leads else others_than(cluster, leader)[0]
         hosted = watched.hosted[0]
-        # Writes go on meanwhile. Each checkpoint waits twice: for its end, and for its base.
+        # Writes continue meanwhile. Each checkpoint is delayed twice: for its pages and its base.
         hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 0.0025)
         largest = await load(cluster, 150, watched)
         assert watched.checkpoints > 3
@@ -91,7 +94,7 @@ def test_new_batches_are_admitted_while_a_checkpoint_copies(tmp_path: Path) -> N
     play(tmp_path, scene)
 
 
-def test_a_checkpoint_frees_what_it_copied_and_keeps_what_came_meanwhile(tmp_path: Path) -> None:
+def test_a_checkpoint_frees_its_pages_and_keeps_newer_ones(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         hosted = leader.hosted[0]
@@ -100,7 +103,7 @@ def test_a_checkpoint_frees_what_it_copied_and_keeps_what_came_meanwhile(tmp_pat
         hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 1.0)
         checkpointing = asyncio.create_task(leader.replica.checkpoint())
         await asyncio.sleep(0.01)
-        await load(cluster, 10, leader)  # admitted at once
+        await load(cluster, 10, leader)  # admitted immediately
         assert not checkpointing.done()
         await checkpointing
         assert 0 < leader.wal_bytes < copied_bytes / 2
@@ -110,8 +113,8 @@ def test_a_checkpoint_frees_what_it_copied_and_keeps_what_came_meanwhile(tmp_pat
     play(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
 
 
-def test_writes_go_on_after_a_checkpoint_that_was_given_up(tmp_path: Path) -> None:
-    """What it was to copy is in the way at the hard limit, and nobody else would see to it."""
+def test_writes_continue_after_a_cancelled_checkpoint(tmp_path: Path) -> None:
+    """Its pages count against the hard limit, so another checkpoint must be requested."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -129,7 +132,9 @@ def test_writes_go_on_after_a_checkpoint_that_was_given_up(tmp_path: Path) -> No
     play(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
 
 
-def test_memory_is_freed_though_the_writer_was_at_work_the_last_time(tmp_path: Path) -> None:
+def test_the_wal_is_freed_although_the_writer_was_busy_at_the_previous_checkpoint(
+    tmp_path: Path,
+) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         hosted = leader.hosted[0]
@@ -143,7 +148,7 @@ def test_memory_is_freed_though_the_writer_was_at_work_the_last_time(tmp_path: P
     play(tmp_path, scene)
 
 
-def test_what_a_checkpoint_leaves_raises_the_hard_limit_by_little(tmp_path: Path) -> None:
+def test_pages_left_by_a_checkpoint_exceed_the_hard_limit_only_slightly(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         watched = others_than(cluster, leader)[0]
@@ -172,9 +177,9 @@ def test_at_the_hard_limit_writes_wait_for_the_checkpoint(tmp_path: Path, leads:
         await cluster.wait_for(lambda: not watched.has_room, "the hard limit")
         full_bytes = watched.wal_bytes
         await asyncio.sleep(1.0)
-        slack_bytes = 64 * KIB  # what was under way already
+        slack_bytes = 64 * KIB  # for entries that were already in flight
         assert watched.wal_bytes < full_bytes + slack_bytes
-        assert loading.done() is not leads  # a follower's memory holds up nobody else
+        assert loading.done() is not leads  # a follower's full WAL blocks no writes
         hosted.checkpoint_worker = inner
         await loading
         await assert_identical(cluster)
@@ -188,7 +193,7 @@ def put_of(key: bytes, value: bytes = b"x", **fields: Any) -> rpc_pb2.PutRequest
 
 
 async def together(leader: SimReplica, requests: list[Any]) -> list[Any]:
-    """Hand in puts and transactions at once, as one batch; return answers and errors."""
+    """Submit puts and transactions as one batch; return their responses and errors."""
     pipeline = leader.pipeline
     assert pipeline is not None
     kv = leader.kv
@@ -211,7 +216,7 @@ def test_a_refused_request_leaves_no_gap_in_the_revisions_of_its_batch(tmp_path:
         start = leader.kv.revision
         puts = [put_of(b"t"), put_of(b"missing", b"", ignore_value=True)]
         operations = [rpc_pb2.RequestOp(request_put=one) for one in puts]
-        refused = rpc_pb2.TxnRequest(success=operations)  # its first put has moved the counters
+        refused = rpc_pb2.TxnRequest(success=operations)  # its first put changes the counters
         found = await together(leader, [put_of(b"a"), refused, put_of(b"b"), refused])
         assert [type(one) for one in found[1::2]] == [KeyNotFound] * 2
         assert [one.header.revision for one in found[::2]] == [start + 1, start + 2]
@@ -234,7 +239,7 @@ def ending_transactions(execute: Callable[..., Any]) -> Callable[..., Any]:
     return wrapped
 
 
-def test_a_request_that_ends_the_transaction_costs_only_itself(tmp_path: Path) -> None:
+def test_a_request_that_aborts_the_transaction_fails_alone(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         leader.machine.execute = ending_transactions(  # type: ignore[method-assign]
@@ -283,8 +288,8 @@ def lease_service(cluster: SimCluster, member: SimReplica) -> LeaseService:
     )
 
 
-# --- derived memory -------------------------------------------------------------------------------
-def test_revisions_go_on_from_the_tables_after_a_rollback(tmp_path: Path) -> None:
+# --- derived state --------------------------------------------------------------------------------
+def test_revisions_continue_from_the_tables_after_a_rollback(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"k")
@@ -324,7 +329,7 @@ def test_a_new_leader_gives_leases_their_full_ttl_and_an_election_timeout(tmp_pa
         await asyncio.sleep(ttl_s - 1)
         await old.crash()
         new = await cluster.wait_for(lambda: cluster.leader, "another leader")
-        # What is left is counted from here: full TTL, and the time in which nobody could renew.
+        # The lease now has its full TTL, plus the time during which it could not be renewed.
         await asyncio.sleep(ttl_s + 0.9 * cluster.limits.election_timeout_s)
         assert await get(new, b"k") == b"x"
         await asyncio.sleep(2.0)

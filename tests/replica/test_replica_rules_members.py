@@ -1,4 +1,4 @@
-"""Who is in: changes one at a time, records that travel with them, joiners and the removed."""
+"""Membership changes: one at a time, with member records in the log, for joiners and removals."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_joiner_with_an_empty_disk_gets_a_snapshot_and_becomes_a_voter(tmp_pat
         assert leader.raw.conf_state.voters == tuple(sorted(m.number for m in cluster.members))
         assert joiner.replica.members() == leader.replica.members()
         await assert_identical(cluster)
-        # Its vote counts: two of four are no majority.
+        # Its vote counts: two of four voters are not a quorum.
         for other in others_than(cluster, joiner)[:2]:
             await other.crash()
         await asyncio.sleep(5.0)
@@ -62,7 +62,7 @@ def test_a_joiner_with_an_empty_disk_gets_a_snapshot_and_becomes_a_voter(tmp_pat
     play(tmp_path, scene)
 
 
-def test_a_removed_leader_steps_down_and_stops_and_the_rest_goes_on(tmp_path: Path) -> None:
+def test_a_removed_leader_steps_down_and_the_cluster_continues(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         joiner = await join(cluster, old)
@@ -86,7 +86,7 @@ def test_a_removed_leader_steps_down_and_stops_and_the_rest_goes_on(tmp_path: Pa
     play(tmp_path, scene)
 
 
-def test_a_removed_follower_hears_of_it_and_never_comes_back(tmp_path: Path) -> None:
+def test_a_removed_follower_learns_of_its_removal_and_cannot_return(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         gone = others_than(cluster, leader)[0]
@@ -106,7 +106,7 @@ def test_a_removed_follower_hears_of_it_and_never_comes_back(tmp_path: Path) -> 
     play(tmp_path, scene)
 
 
-def test_changes_take_turns_and_each_is_checked_against_the_one_before(tmp_path: Path) -> None:
+def test_concurrent_changes_are_validated_one_after_another(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         adds = [
             member.replica.add_member([peer_url(7 + number)], is_learner=True)
@@ -119,7 +119,7 @@ def test_changes_take_turns_and_each_is_checked_against_the_one_before(tmp_path:
     play(tmp_path, scene)
 
 
-def test_the_record_and_the_token_travel_with_the_change(tmp_path: Path) -> None:
+def test_the_entry_of_a_change_carries_the_member_record_and_the_token_id(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         added = await leader.replica.add_member(
@@ -142,7 +142,7 @@ def test_the_record_and_the_token_travel_with_the_change(tmp_path: Path) -> None
     play(tmp_path, scene)
 
 
-def test_a_learner_that_is_away_is_not_promoted(tmp_path: Path) -> None:
+def test_an_unreachable_learner_is_not_promoted(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         record = await leader.replica.add_member([peer_url(4)], is_learner=True, name="four")
@@ -152,7 +152,7 @@ def test_a_learner_that_is_away_is_not_promoted(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_whether_a_change_happens_is_unknown_when_leadership_is_lost(tmp_path: Path) -> None:
+def test_a_change_has_an_unknown_outcome_when_leadership_is_lost(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         isolate(cluster, old)
@@ -169,7 +169,7 @@ def test_whether_a_change_happens_is_unknown_when_leadership_is_lost(tmp_path: P
     play(tmp_path, scene)
 
 
-def test_a_minority_can_not_change_the_members_nor_read(tmp_path: Path) -> None:
+def test_a_minority_can_neither_change_members_nor_read(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         for other in others_than(cluster, leader):

@@ -1,4 +1,7 @@
-"""A snapshot is one index of everything, and installing it is one step (rule 6)."""
+"""A snapshot has all databases at one index, and is installed in one step.
+
+See invariant "atomic snapshot".
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ async def caught_up(cluster: SimCluster, member: SimReplica) -> None:
     )
 
 
-def test_a_member_left_behind_gets_a_snapshot_and_then_the_log(tmp_path: Path) -> None:
+def test_a_lagging_member_gets_a_snapshot_and_then_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
@@ -67,7 +70,7 @@ def test_a_member_left_behind_gets_a_snapshot_and_then_the_log(tmp_path: Path) -
         await behind.start()
         await caught_up(cluster, behind)
         assert leader.snapshots.sent_count == behind.snapshots_received == 1
-        assert behind.kv.revision == revision  # derived memory comes from the new tables
+        assert behind.kv.revision == revision  # derived state is rebuilt from the new tables
         assert behind.generation == 2
         assert behind.disk.exists(f"{behind.path}/db/2")
         assert not behind.disk.exists(f"{behind.path}/db/1")
@@ -81,7 +84,7 @@ def test_a_member_left_behind_gets_a_snapshot_and_then_the_log(tmp_path: Path) -
 
 
 def test_no_snapshot_is_taken_before_the_log_has_been_replayed(tmp_path: Path) -> None:
-    """Simulation, seed 730074: a torn checkpoint had left newer pages in the file."""
+    """Found by simulator seed 730074: a torn checkpoint had left newer pages in the file."""
 
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
@@ -100,7 +103,7 @@ def test_no_snapshot_is_taken_before_the_log_has_been_replayed(tmp_path: Path) -
     play(tmp_path, scene, size=1)
 
 
-def test_who_waits_for_the_replay_finds_the_databases_open(tmp_path: Path) -> None:
+def test_the_databases_are_open_when_the_wait_for_the_replay_ends(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
         await put_many(member, "k", 30)
@@ -121,7 +124,7 @@ def test_a_joiner_gets_no_snapshot_from_before_it_was_added(tmp_path: Path) -> N
         await caught_up(cluster, behind)
         leader = leader_of(cluster)
         staged = leader.snapshots.retention_index
-        assert staged is not None  # kept a while for others that may need one
+        assert staged is not None  # retained briefly for other members that may need it
         joiner = await join(cluster, leader)
         await caught_up(cluster, joiner)
         assert joiner.first_index - 1 > staged
@@ -172,7 +175,7 @@ def test_a_snapshot_is_taken_sent_and_installed_under_constant_writes(tmp_path: 
     play(tmp_path, scene)
 
 
-def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(tmp_path: Path) -> None:
+def test_the_log_is_not_trimmed_beyond_a_snapshot_in_transfer(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
@@ -195,7 +198,7 @@ def test_the_log_is_not_trimmed_beyond_a_snapshot_under_way(tmp_path: Path) -> N
     play(tmp_path, scene)
 
 
-def test_a_stream_that_breaks_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_an_interrupted_transfer_resumes_at_its_offset(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
@@ -222,7 +225,7 @@ def test_a_stream_that_breaks_goes_on_where_it_was(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_is_made_although_a_write_waits_for_its_receiver(tmp_path: Path) -> None:
-    """The write needs the receiver's acknowledgement, and an image holds nothing speculative."""
+    """The write needs the receiver's acknowledgement, and a snapshot contains no speculation."""
 
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
@@ -235,15 +238,15 @@ def test_a_snapshot_is_made_although_a_write_waits_for_its_receiver(tmp_path: Pa
         await cluster.wait_for(lambda: behind.snapshots_received, "the snapshot", limit_s=5.0)
         assert isinstance(await writing, LeaderChanged)
         await caught_up(cluster, behind)
-        assert await get(behind, b"k") == b"x"  # and once it has the entry, that is committed
+        assert await get(behind, b"k") == b"x"  # the entry commits once the receiver has it
         await put(leader, b"later")
         await assert_identical(cluster)
 
     play(tmp_path, scene)
 
 
-def test_a_slow_write_is_not_taken_back_while_no_snapshot_is_wanted(tmp_path: Path) -> None:
-    """The client would hear that the outcome is unknown, for a checkpoint that can wait."""
+def test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed(tmp_path: Path) -> None:
+    """A checkpoint that can wait must not give the client an unknown outcome."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -262,7 +265,7 @@ def test_a_slow_write_is_not_taken_back_while_no_snapshot_is_wanted(tmp_path: Pa
     play(tmp_path, scene)
 
 
-def test_a_chunk_damaged_on_the_way_is_refused(tmp_path: Path) -> None:
+def test_a_chunk_damaged_in_the_stage_is_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         behind = await leave_behind(cluster)
         leader = leader_of(cluster)
@@ -274,7 +277,7 @@ def test_a_chunk_damaged_on_the_way_is_refused(tmp_path: Path) -> None:
             data = bytearray(read(path, offset, length))
             if offset and damaged < 1:
                 damaged += 1
-                data[7] ^= 1  # in the staged file: the chunk's own checksum covers it already
+                data[7] ^= 1  # before the chunk's own checksum is computed
             return bytes(data)
 
         leader.snapshots._read = damage  # type: ignore[method-assign]
@@ -288,10 +291,10 @@ def test_a_chunk_damaged_on_the_way_is_refused(tmp_path: Path) -> None:
 
 
 def install_with_cut(folder: Path, number: int | None) -> SimReplica:
-    """Cut a member's power at one operation of receiving and installing a snapshot; start again.
+    """Cut a member's power at one disk operation while it receives a snapshot, and restart it.
 
-    What it holds when it is alone is the old state or the new one, whole. Without ``number``
-    nothing happens to it; the operations are in its disk's trace.
+    In isolation, the member must then have exactly the old state or the new one. Without ``number``
+    there is no power cut, and the disk's trace lists all operations.
     """
     folder.mkdir()
     members: list[SimReplica] = []

@@ -1,4 +1,4 @@
-"""Databases that become shorter while members crash, lose leadership and fall behind."""
+"""Databases that shrink while members crash, lose leadership and fall behind."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import assert_identical, play, put
 
 ROUNDS = 4
-PATIENCE_S = 60.0  # more than any request takes on a member that lives
+PATIENCE_S = 60.0  # longer than any request takes on a running member
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 
 class Course:
-    """What clients do to a cluster, and what befalls it, from one seed."""
+    """The client requests and the faults of one seeded run."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
@@ -35,9 +35,10 @@ class Course:
         return self.rng.choice([member for member in self.cluster.members if member.up])
 
     async def insist(self, ask: Callable[[SimReplica], Awaitable[Any]]) -> Any:
-        """Ask until it works: the requests here may be repeated.
+        """Retry an idempotent request on random members until it succeeds.
 
-        What a member raises that has crashed meanwhile, or keeps to itself, nobody would hear.
+        Errors and timeouts from a member that has crashed meanwhile are ignored, as no client would
+        see them.
         """
         while True:
             member = self.someone()
@@ -62,7 +63,7 @@ class Course:
 
         async def compact(member: SimReplica) -> None:
             revision = (await member.kv.range(rpc.RangeRequest(key=b"k"))).header.revision
-            with suppress(Compacted):  # whoever was asked before has done it
+            with suppress(Compacted):  # an earlier attempt has succeeded
                 await member.kv.compact(rpc.CompactionRequest(revision=revision, physical=True))
 
         await self.insist(compact)
@@ -77,7 +78,7 @@ class Course:
         await self.insist(shrink)
 
     async def trouble(self) -> None:
-        """Crash members and move leadership, a majority staying up."""
+        """Keep crashing members and transferring leadership, while a majority stays up."""
         while True:
             await asyncio.sleep(self.rng.uniform(0.01, 0.3))
             self.troubles += 1
@@ -96,7 +97,7 @@ class Course:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_shrinking_in_the_middle_of_trouble_keeps_members_equal(tmp_path: Path, seed: int) -> None:
+def test_shrinking_under_faults_keeps_members_identical(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         course = Course(cluster)
         trouble = asyncio.ensure_future(course.trouble())

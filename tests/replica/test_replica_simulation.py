@@ -1,4 +1,4 @@
-"""Three whole replicas on virtual time: crashes, partitions, torn checkpoints; nothing lost."""
+"""Three simulated replicas lose no write under crashes, partitions and torn checkpoints."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.kit.sim_cluster import SimCluster, SimReplica
 
 @dataclass
 class Course:
-    """What happened in one run."""
+    """The results and event counts of one run."""
 
     acknowledged: dict[bytes, bytes] = field(default_factory=dict)
     operations: int = 0
@@ -54,7 +54,7 @@ async def _write(cluster: SimCluster, course: Course, client: int, until_s: floa
 
 
 async def _count(cluster: SimCluster, course: Course, until_s: float) -> None:
-    """One writer raises a number; readers on other members must never see an older one."""
+    """Increment a counter, and check that reads on random members are never stale."""
     rng = random.Random(f"{cluster.seed}/counter")
     loop = asyncio.get_running_loop()
     written = 0
@@ -72,7 +72,7 @@ async def _count(cluster: SimCluster, course: Course, until_s: float) -> None:
                     assert found >= written, f"stale: read {found} after {written} was acknowledged"
                     course.reads += 1
         except (DqliteError, TimeoutError, PowerCut):
-            written += 1  # the write may or may not have happened: never use its value again
+            written += 1  # the outcome of the write is unknown
             await asyncio.sleep(0.1)
             written -= 1
             continue
@@ -196,7 +196,7 @@ def test_nothing_acknowledged_is_lost_and_no_read_is_stale(tmp_path: Path, seed:
     assert course.reads
 
 
-def test_one_seed_gives_one_trace(tmp_path: Path) -> None:
+def test_a_seed_reproduces_the_same_trace(tmp_path: Path) -> None:
     first, first_events = simulate(11, tmp_path / "first", 12.0)
     second, second_events = simulate(11, tmp_path / "second", 12.0)
     for number, (one, other) in enumerate(zip(first_events, second_events, strict=False)):

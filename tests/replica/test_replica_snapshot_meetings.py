@@ -1,4 +1,4 @@
-"""Snapshots that meet replays, drops, and one another."""
+"""Snapshots that overlap with replays, drops and other snapshots."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.simulation.sizes import TIGHT_LIMITS
 
 
 @pytest.mark.parametrize("asks_for", ["copy", "checkpoint", "stage"])
-def test_a_snapshot_is_installed_though_somebody_waits_for_the_replay(
+def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(
     tmp_path: Path, asks_for: str
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -36,7 +36,7 @@ def test_a_snapshot_is_installed_though_somebody_waits_for_the_replay(
         behind = others_than(cluster, leader)[0]
         await put_many(leader, "k", 60)
         await cluster.settle()
-        await behind.replica.checkpoint()  # the manifest names the database
+        await behind.replica.checkpoint()  # the manifest now lists the database
         await put_many(leader, "l", 60)
         await cluster.settle()
         await behind.driver.make_commit_durable(behind.replica.applied_index)
@@ -51,7 +51,7 @@ def test_a_snapshot_is_installed_though_somebody_waits_for_the_replay(
         elif asks_for == "checkpoint":
             work = behind.replica.checkpoint()
         else:
-            behind.want_snapshot()  # as by a core that leads
+            behind.want_snapshot()  # as a leader's Raft core would
             work = asyncio.sleep(0)
         asking = asyncio.ensure_future(outcome_of(work))
         await cluster.wait_for(lambda: behind.sink.is_installing, "the snapshot")
@@ -79,7 +79,7 @@ def test_a_drop_during_a_checkpoint_keeps_the_log_that_the_file_needs(
         for number in range(30):
             await write(leader, "app", f"INSERT INTO t(b) VALUES({number})")
         await settle_follower(cluster, member)
-        slow_down(member, "files", 0.5)  # so that the base of the first takes long
+        slow_down(member, "files", 0.5)  # so that the first database's base is slow to write
         checkpointing = asyncio.ensure_future(outcome_of(member.replica.checkpoint()))
         await asyncio.sleep(0.1)
         await leader.replica.databases.drop("app")
@@ -124,7 +124,7 @@ def test_two_leaders_may_offer_snapshots_at_once(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_databases_are_not_examined_before_the_log_has_been_replayed(tmp_path: Path) -> None:
+def test_the_integrity_check_waits_for_the_replay(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         behind = others_than(cluster, leader)[0]

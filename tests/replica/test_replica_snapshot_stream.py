@@ -1,4 +1,4 @@
-"""A snapshot's messages and an entry's bytes: every byte of them changed, cut, or too new."""
+"""Snapshot messages and log entries with corrupted, truncated or too new bytes."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def new_sink(disk: SimulatedDisk) -> SnapshotReceiver:
 
 
 def receive(calls: list[tuple[str, bytes]]) -> tuple[bool, dict[str, bytes]]:
-    """Play ``calls`` into a fresh sink; return whether the snapshot may be used, and the files."""
+    """Send ``calls`` to a new receiver; return whether the snapshot is usable, and the files."""
     disk = SimulatedDisk(Random(0))
     sink = new_sink(disk)
     for method, payload in calls:
@@ -100,14 +100,14 @@ def receive(calls: list[tuple[str, bytes]]) -> tuple[bool, dict[str, bytes]]:
     return incoming is not None and incoming.is_complete and incoming.header == HEAD, disk.files()
 
 
-def test_a_whole_stream_arrives_as_it_was_sent() -> None:
+def test_an_intact_stream_is_received_unchanged() -> None:
     usable, files = receive(stream())
     assert usable
     assert {name: files[f"/d/db/2/{name}.sqlite"] for name in IMAGES} == IMAGES
     assert all(b"note" in files[f"/d/db/2/{name}.sums"] for name in IMAGES)
 
 
-def test_members_of_older_versions_get_a_head_without_notes() -> None:
+def test_older_releases_get_a_header_without_metadata() -> None:
     head = decode_header(encode_header(HEAD, with_metadata=False))
     assert [file.metadata for file in head.files] == [b""] * len(IMAGES)
     assert [replace(file, metadata=b"note") for file in head.files] == list(HEAD.files)
@@ -132,7 +132,7 @@ def test_a_message_with_any_bit_changed_is_refused(damaged: int) -> None:
 
 
 @pytest.mark.parametrize("damaged", range(len(stream())))
-def test_the_same_call_again_goes_on_where_the_damaged_one_stopped(damaged: int) -> None:
+def test_a_transfer_continues_when_a_damaged_call_is_retried(damaged: int) -> None:
     calls = stream()
     sink = new_sink(SimulatedDisk(Random(0)))
 
@@ -148,9 +148,9 @@ def test_the_same_call_again_goes_on_where_the_damaged_one_stopped(damaged: int)
     assert sink._incoming.is_complete
 
 
-def test_an_image_that_differs_from_its_digest_is_refused_and_forgotten() -> None:
+def test_a_file_with_the_wrong_digest_is_refused_and_discarded() -> None:
     image = bytearray(IMAGES["etcd"])
-    image[200] ^= 1  # as a disk would that changed the staged copy
+    image[200] ^= 1  # as if the sender's disk had corrupted the stage
     calls = stream()
     calls[2] = ("serve_chunk", encode_chunk(SnapshotChunk(70, 4, 0, 128, bytes(image[128:256]))))
     sink = new_sink(SimulatedDisk(Random(0)))
@@ -174,7 +174,7 @@ def test_a_missing_chunk_is_refused(left_out: int) -> None:
         receive(calls)
 
 
-def test_a_chunk_behind_the_last_file_is_refused() -> None:
+def test_a_chunk_after_the_last_file_is_refused() -> None:
     extra = SnapshotChunk(70, 4, len(IMAGES), 0, b"more")
     with pytest.raises(PeerFailed, match="out of order"):
         receive([*stream()[:-1], ("serve_chunk", encode_chunk(extra))])
@@ -191,7 +191,7 @@ def test_a_newer_snapshot_is_refused_before_anything_is_written() -> None:
     assert disk.files() == before
 
 
-def test_a_newer_catalogue_is_refused() -> None:
+def test_a_newer_catalog_is_refused() -> None:
     fields = msgpack.unpackb(catalog.encode(Catalog(9, MEMBERS)))
     with pytest.raises(NewerFormat, match="found=3, supported=2"):
         catalog.decode(msgpack.packb([3, *fields[1:], "more"]))
@@ -219,10 +219,10 @@ def test_a_part_of_a_transaction_is_read_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("whole", [FRAMES, PART, CREATE, LIMITED, DROP])
-def test_an_entry_of_any_other_bytes_means_something_else_or_is_an_error_of_ours(
+def test_a_corrupted_entry_decodes_differently_or_raises_a_known_error(
     whole: bytes,
 ) -> None:
-    """The log's checksum is what tells damage; here nothing may escape that stops us unnamed."""
+    """Detecting damage is the job of the log's checksum. The decoder must only fail cleanly."""
     meant = entries.decode(whole)
     for offset in range(len(whole)):
         for mask in (1, 0x80, 0xFF):

@@ -26,7 +26,7 @@ async def leave_one_behind(cluster: SimCluster) -> tuple[SimReplica, SimReplica]
 
 
 def damage_first_stage(leader: SimReplica, damage: Damage) -> list[str]:
-    """Damage the first staged file when its second chunk is asked for; return where it was."""
+    """Damage the first staged file when its second chunk is read; return a list with its path."""
     snapshots = leader.snapshots
     read = snapshots._read
     damaged: list[str] = []
@@ -41,7 +41,7 @@ def damage_first_stage(leader: SimReplica, damage: Damage) -> list[str]:
     return damaged
 
 
-def test_a_flipped_byte_in_the_staged_copy_makes_the_sender_stage_anew(tmp_path: Path) -> None:
+def test_a_flipped_byte_in_the_stage_makes_the_sender_stage_again(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, behind = await leave_one_behind(cluster)
 
@@ -63,7 +63,7 @@ def test_a_flipped_byte_in_the_staged_copy_makes_the_sender_stage_anew(tmp_path:
     play(tmp_path, scene)
 
 
-def test_a_staged_copy_that_was_cut_short_stops_the_sender_by_name(tmp_path: Path) -> None:
+def test_a_truncated_stage_stops_the_sender_with_its_path(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, behind = await leave_one_behind(cluster)
         damaged = damage_first_stage(leader, leader.disk.cut_file)

@@ -1,4 +1,4 @@
-"""When a member wakes by itself."""
+"""The timing of Raft ticks on followers and leaders."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kit.loop import SimClock, run_virtual
 
 
 class Told:
-    """Stands for the driver, and notes when it is told what."""
+    """A fake driver that records ticks and calls to process its outputs."""
 
     on_heartbeat: Callable[[], None] | None = None
     is_leader = False
@@ -31,7 +31,7 @@ class Told:
         self.looks += 1
 
 
-def test_a_tick_comes_with_the_heartbeat_and_without_one_when_it_is_due() -> None:
+def test_a_follower_ticks_with_heartbeats_and_on_schedule_without_them() -> None:
     async def scene() -> None:
         driver, late = Told(), []
         clock: Any = SimClock(asyncio.get_running_loop())
@@ -42,10 +42,10 @@ def test_a_tick_comes_with_the_heartbeat_and_without_one_when_it_is_due() -> Non
         for _ in range(5):
             assert driver.on_heartbeat is not None
             driver.on_heartbeat()
-            driver.on_heartbeat()  # another, for a read: no time has passed
+            driver.on_heartbeat()  # a second heartbeat, for a read, at the same time
             await asyncio.sleep(0.1)
         assert driver.ticks_s == pytest.approx([began_s + 0.1 * number for number in range(5)])
-        assert driver.looks == 0  # the process was not woken for any of them
+        assert driver.looks == 0  # no timer woke the process
         await asyncio.sleep(0.32)
         last_s = began_s + 0.4
         silent = [last_s + 0.15, last_s + 0.2, last_s + 0.3, last_s + 0.4]
@@ -57,7 +57,7 @@ def test_a_tick_comes_with_the_heartbeat_and_without_one_when_it_is_due() -> Non
     run_virtual(scene)
 
 
-def test_a_leader_ticks_when_all_else_is_done() -> None:
+def test_a_leader_ticks_aligned_with_other_timers() -> None:
     async def scene() -> None:
         driver = Told()
         clock: Any = SimClock(asyncio.get_running_loop())
@@ -75,7 +75,8 @@ def test_a_leader_ticks_when_all_else_is_done() -> None:
     run_virtual(scene)
 
 
-def test_what_is_done_now_and_then_falls_together() -> None:
+def test_periodic_timers_are_aligned() -> None:
     assert delay_to_next_multiple(10.25, 0.5) == 0.25
     assert delay_to_next_multiple(10.0, 0.5) == 0.5
-    assert delay_to_next_multiple(10.4999, 0.5) == pytest.approx(0.5001)  # this one was early
+    # The timer fired slightly early.
+    assert delay_to_next_multiple(10.4999, 0.5) == pytest.approx(0.5001)

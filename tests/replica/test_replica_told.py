@@ -1,4 +1,4 @@
-"""What a member tells whoever runs it: why it does not serve yet, what the others are, figures."""
+"""A member's diagnostics: why it is not ready, its peers' versions, and its statistics."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put
 
 
 async def says(cluster: SimCluster, member: SimReplica, *words: str) -> None:
-    """Wait until the reason why a member would not serve has these words."""
+    """Wait until the member's reason for not being ready contains these words."""
 
     def told() -> bool:
         why = member.replica.why_not_ready()
@@ -33,7 +33,7 @@ async def says(cluster: SimCluster, member: SimReplica, *words: str) -> None:
     await cluster.wait_for(told, " ".join(words))
 
 
-def test_a_member_says_for_whom_it_waits(tmp_path: Path) -> None:
+def test_a_member_names_the_peers_that_it_waits_for(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower, other = others_than(cluster, leader)
@@ -63,7 +63,7 @@ def test_a_member_says_for_whom_it_waits(tmp_path: Path) -> None:
         (False, 0, {2}, "no leader has been elected yet", "log"),
     ],
 )
-def test_why_a_member_waits_though_it_reaches_the_others(
+def test_a_member_that_reaches_its_peers_explains_why_it_is_not_ready(
     learns: bool, leader_id: int, inbound: Collection[int], reason: str, remedy: str
 ) -> None:
     own = Member(1, "n1", ("http://a:1",), (), learns)
@@ -81,7 +81,7 @@ def test_why_a_member_waits_though_it_reaches_the_others(
     assert remedy in wait.remedy
 
 
-def test_a_member_knows_what_the_others_run(tmp_path: Path) -> None:
+def test_a_member_knows_the_versions_of_its_peers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster).replica
         ids = {member.id for member in leader.members()}
@@ -98,7 +98,7 @@ def test_a_member_knows_what_the_others_run(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_member_counts_what_it_does(tmp_path: Path) -> None:
+def test_a_member_exposes_its_statistics(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         others = {member.replica.member_id for member in others_than(cluster, leader)}
@@ -117,7 +117,7 @@ def test_a_member_counts_what_it_does(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_strangers_are_told_of_once_a_minute_and_remembered_in_bounds() -> None:
+def test_rejections_are_logged_once_per_burst_in_bounded_memory() -> None:
     strangers = RejectionLogLimiter()
     assert strangers.should_log("10.0.0.1", "another cluster", 0.0)
     assert not strangers.should_log("10.0.0.1", "another cluster", 1.0)

@@ -1,4 +1,4 @@
-"""Transactions over several calls: on committed state, alone, and in nobody's way for long."""
+"""Interactive transactions see committed state, hold the write lock, and have an idle limit."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ async def begin(cluster: SimCluster) -> tuple[SimReplica, InteractiveTransaction
     return leader, await leader.replica.databases.begin_transaction("app", LIMIT_S)
 
 
-def test_others_write_before_and_after_but_never_within(tmp_path: Path) -> None:
+def test_other_writes_run_before_or_after_a_transaction_but_never_during_it(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, transaction = await begin(cluster)
         await run(transaction, "INSERT INTO t(b) VALUES('one')")
         writing = asyncio.ensure_future(write(leader, "app", "INSERT INTO t(b) VALUES('other')"))
         await asyncio.sleep(LIMIT_S / 2)
-        assert await rows(leader, "app") == []  # nor does anybody read what is not committed
+        assert await rows(leader, "app") == []  # uncommitted rows are invisible to readers
         assert await run(transaction, "SELECT count(*) FROM t") == [(1,)]
         await run(transaction, "INSERT INTO t(b) VALUES('two')")
         assert await commit(transaction) == 1
@@ -63,13 +63,13 @@ def test_others_write_before_and_after_but_never_within(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_it_ends_when_its_time_is_over_and_somebody_waits(tmp_path: Path) -> None:
+def test_an_overdue_transaction_ends_only_if_another_writer_waits(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, transaction = await begin(cluster)
         loop = asyncio.get_running_loop()
         await run(transaction, "INSERT INTO t(b) VALUES('thinking')")
         await asyncio.sleep(5 * LIMIT_S)
-        assert await run(transaction, "SELECT count(*) FROM t") == [(1,)]  # nobody minds
+        assert await run(transaction, "SELECT count(*) FROM t") == [(1,)]  # no writer is waiting
         began_s = loop.time()
         await write(leader, "app", "INSERT INTO t(b) VALUES('waited')")
         assert loop.time() - began_s < 0.5
@@ -87,7 +87,7 @@ def test_it_ends_when_its_time_is_over_and_somebody_waits(tmp_path: Path) -> Non
     play(tmp_path, scene)
 
 
-def test_transactions_and_commands_take_turns(tmp_path: Path) -> None:
+def test_transactions_and_batches_alternate(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, first = await begin(cluster)
         order: list[str] = []
@@ -112,7 +112,7 @@ def test_transactions_and_commands_take_turns(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_who_gives_up_in_the_moment_of_its_turn_keeps_nobody_waiting(tmp_path: Path) -> None:
+def test_cancelling_a_transaction_as_it_gets_the_lock_releases_the_lock(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, first = await begin(cluster)
         loop = asyncio.get_running_loop()
@@ -123,7 +123,7 @@ def test_who_gives_up_in_the_moment_of_its_turn_keeps_nobody_waiting(tmp_path: P
             await asyncio.sleep(0)
             first.roll_back()
             await asyncio.sleep(delay_s)
-            if not waiting.cancel():  # it has come
+            if not waiting.cancel():  # it already has the lock
                 waiting.result().roll_back()
             began_s = loop.time()
             await write(leader, "app", "INSERT INTO t(b) VALUES(1)")
@@ -134,7 +134,7 @@ def test_who_gives_up_in_the_moment_of_its_turn_keeps_nobody_waiting(tmp_path: P
     play(tmp_path, scene)
 
 
-def test_it_is_lost_with_the_leadership(tmp_path: Path) -> None:
+def test_a_transaction_is_lost_with_the_leadership(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old, transaction = await begin(cluster)
         await run(transaction, "INSERT INTO t(b) VALUES('lost')")
@@ -163,12 +163,12 @@ def test_it_is_lost_with_the_leadership(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_checkpoints_and_snapshots_do_not_wait_for_it(tmp_path: Path) -> None:
+def test_checkpoints_and_snapshots_do_not_wait_for_a_transaction(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, transaction = await begin(cluster)
         away = others_than(cluster, leader)[0]
         await away.crash()
-        for _ in range(40):  # more than the cache has room for
+        for _ in range(40):  # more than fits in SQLite's cache
             await run(transaction, "INSERT INTO t(b) VALUES(randomblob(9000))")
         trims = leader.trims
         await put_many(leader, "k", 200)
@@ -201,7 +201,7 @@ def test_commit_does_not_wait_for_a_checkpoint(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_an_error_that_ends_it_frees_the_writer_at_once(tmp_path: Path) -> None:
+def test_an_error_that_ends_a_transaction_releases_the_lock_immediately(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, transaction = await begin(cluster)
         await run(transaction, "INSERT INTO t VALUES(1, 'x')")

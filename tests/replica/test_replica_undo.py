@@ -1,4 +1,7 @@
-"""What deltas rest on outlasts two power cuts, and whoever gives up a checkpoint (rule 25)."""
+"""The base pages of deltas survive repeated power cuts and cancelled checkpoints.
+
+See invariant "exact delta base".
+"""
 
 from __future__ import annotations
 
@@ -25,14 +28,14 @@ from tests.replica.test_replica_databases import made, rows, write
 from tests.replica.test_replica_deltas import deltas_in, with_deltas
 from tests.replica.test_replica_healing import damage
 
-# Nothing is checkpointed but where a test wants it.
+# Checkpoints run only when a test requests them.
 PATIENT = replace(SMALL_LIMITS, wal_soft_limit_bytes=1 << 21, checkpoint_interval_entries=10_000)
 
 
 async def cut_power(
     member: SimReplica, when: Callable[[str, str], bool], *, killed: bool = False
 ) -> None:
-    """Checkpoint until an operation of the disk is the one ``when`` power is cut."""
+    """Run a checkpoint, and cut the power at the first disk operation that matches ``when``."""
 
     def fault(operation: str, path: str) -> OSError | None:
         if when(operation, path):
@@ -53,7 +56,7 @@ async def is_whole(cluster: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_pages_put_back_are_known_even_if_power_fails_before_they_are_saved_again(
+def test_restored_pages_keep_their_checksums_after_a_second_power_cut(
     tmp_path: Path, seed: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -81,7 +84,7 @@ def test_pages_put_back_are_known_even_if_power_fails_before_they_are_saved_agai
 
 
 @pytest.mark.parametrize("cut", range(1, 12, 3))
-def test_who_gives_up_while_the_base_is_recorded_leaves_what_the_next_checkpoint_needs(
+def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(
     tmp_path: Path, cut: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -116,7 +119,7 @@ def test_who_gives_up_while_the_base_is_recorded_leaves_what_the_next_checkpoint
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])
-def test_a_disk_that_fails_while_pages_are_put_back_is_named(
+def test_a_disk_error_while_restoring_undo_pages_names_the_file(
     tmp_path: Path, operation: str
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -141,7 +144,7 @@ def test_a_disk_that_fails_while_pages_are_put_back_is_named(
     play(tmp_path, scene, size=1, limits=PATIENT)
 
 
-def test_a_full_disk_keeps_no_server_from_putting_pages_back(tmp_path: Path) -> None:
+def test_a_full_disk_does_not_prevent_restoring_undo_pages(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "a", 60)
@@ -153,7 +156,7 @@ def test_a_full_disk_keeps_no_server_from_putting_pages_back(tmp_path: Path) -> 
             fails = ".sums" in path and found in ("pwrite", "create")
             return OSError(errno.ENOSPC, "No space left on device") if fails else None
 
-        for _ in range(2):  # and what the first start could not store misleads no other
+        for _ in range(2):  # the second start must not be misled by what the first could not store
             leader.disk.fault = fill
             await leader.start()
             leader.disk.fault = None
@@ -167,7 +170,7 @@ def test_a_full_disk_keeps_no_server_from_putting_pages_back(tmp_path: Path) -> 
     play(tmp_path, scene, size=1, limits=PATIENT)
 
 
-def test_a_base_that_a_killed_server_has_named_is_durable_before_the_log_is_cut(
+def test_a_base_renamed_by_a_killed_server_is_synced_before_the_log_is_trimmed(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
@@ -195,7 +198,7 @@ def test_a_base_that_a_killed_server_has_named_is_durable_before_the_log_is_cut(
 
 
 @pytest.mark.parametrize("is_cured", [True, False])
-def test_a_lone_server_misses_no_page_that_its_log_has_whole_later_on(
+def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(
     tmp_path: Path, is_cured: bool
 ) -> None:
     async def scene(cluster: SimCluster) -> None:

@@ -1,4 +1,4 @@
-"""Without a leader requests wait, but only so many and so large ones."""
+"""Without a leader, requests wait up to a limit on their number and size."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LIMITS = replace(SMALL_LIMITS, max_queue_commands=10, max_queue_bytes=4000, max_
 
 
 async def asked(requests: list[Any]) -> list[type[Any]]:
-    """Return what became of requests that were all made at once."""
+    """Run requests concurrently, and return the type of each response or error."""
     answers = await asyncio.gather(*requests, return_exceptions=True)
     return [type(answer) for answer in answers]
 
@@ -29,19 +29,19 @@ async def leaderless(cluster: SimCluster) -> SimReplica:
     return member
 
 
-def test_so_many_writes_wait_and_the_rest_is_refused(tmp_path: Path) -> None:
+def test_writes_beyond_the_waiting_limit_are_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
         became = await asked([put(member, b"k%d" % number) for number in range(25)])
         assert became.count(TooManyRequests) == 15
         assert became.count(RequestTimeout) == 10
-        # Those that gave up make room.
+        # Requests that timed out have freed their slots.
         assert await asked([put(member, b"k")]) == [RequestTimeout]
 
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_large_writes_that_wait_count_by_their_bytes(tmp_path: Path) -> None:
+def test_waiting_writes_are_also_limited_by_size(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
         became = await asked([put(member, b"k", bytes(1500)) for _ in range(6)])
@@ -51,7 +51,7 @@ def test_large_writes_that_wait_count_by_their_bytes(tmp_path: Path) -> None:
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_so_many_linearizable_reads_wait_and_the_rest_is_refused(tmp_path: Path) -> None:
+def test_linearizable_reads_beyond_the_waiting_limit_are_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
         request = rpc.RangeRequest(key=b"k")
@@ -62,12 +62,12 @@ def test_so_many_linearizable_reads_wait_and_the_rest_is_refused(tmp_path: Path)
         became = await asked(reads)
         assert became.count(TooManyRequests) == 15
         assert became.count(RequestTimeout) == 10
-        assert (await local).count == 1  # waits for nobody
+        assert (await local).count == 1  # a serializable read needs no leader
 
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_who_waited_is_served_when_there_is_a_leader_again(tmp_path: Path) -> None:
+def test_waiting_requests_are_served_when_a_leader_returns(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
         writing = asyncio.ensure_future(asked([put(member, b"k%d" % n) for n in range(8)]))
@@ -78,7 +78,9 @@ def test_who_waited_is_served_when_there_is_a_leader_again(tmp_path: Path) -> No
     play(tmp_path, scene, limits=LIMITS)
 
 
-def test_a_call_that_may_take_long_does_not_wait_so_long_for_a_leader(tmp_path: Path) -> None:
+def test_a_call_with_a_long_timeout_waits_only_the_request_timeout_for_a_leader(
+    tmp_path: Path,
+) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
         began_s = asyncio.get_running_loop().time()

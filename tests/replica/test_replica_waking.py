@@ -1,4 +1,4 @@
-"""A database that rests is opened once, however many want it at the same moment."""
+"""An idle database is opened once, however many requests need it at the same time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.kit.sim_scenes import others_than, play, settle_follower, slow_down
 from tests.replica.test_replica_databases import hosted_by, made, rows, write
 
 
-def test_a_crowd_of_readers_does_not_fill_the_writers_queue(tmp_path: Path) -> None:
-    """10,000 jobs find room there. A batch that found none would stop the replica."""
+def test_many_readers_do_not_fill_the_writers_queue(tmp_path: Path) -> None:
+    """The queue holds 10,000 jobs, and a batch that cannot be queued stops the replica."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = await made(cluster)
@@ -24,7 +24,7 @@ def test_a_crowd_of_readers_does_not_fill_the_writers_queue(tmp_path: Path) -> N
         reading = [asyncio.ensure_future(rows(member, "app")) for _ in range(100)]
         await asyncio.sleep(0.1)
         assert len(hosted.writer._jobs) <= 1  # type: ignore[attr-defined]
-        reading.pop(0).cancel()  # the others still want it
+        reading.pop(0).cancel()  # the other readers still need the database
         undo()
         assert await asyncio.gather(*reading) == [["x"]] * len(reading)
 

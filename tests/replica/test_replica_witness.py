@@ -1,4 +1,4 @@
-"""Two servers and a witness: either server may die, and writes go on."""
+"""Two servers and a witness: writes continue after the loss of either server."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def play_site(
 
 
 def both(site: SimSite) -> tuple[SimReplica, SimReplica]:
-    """Return who leads, and the other server."""
+    """Return the leader and the other server."""
     leader = leader_of(site)
     return leader, others_than(site, leader)[0]
 
@@ -51,7 +51,7 @@ async def lead(site: SimSite, member: SimReplica) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_writes_go_on_without_either_server(tmp_path: Path, seed: int) -> None:
+def test_writes_continue_without_either_server(tmp_path: Path, seed: int) -> None:
     async def scene(site: SimSite) -> None:
         leader, other = both(site)
         await put(leader, b"k", b"1")
@@ -71,9 +71,7 @@ def test_writes_go_on_without_either_server(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_server_that_was_away_gets_from_the_witness_what_it_lacks(
-    tmp_path: Path, seed: int
-) -> None:
+def test_a_returning_server_catches_up_from_the_witness(tmp_path: Path, seed: int) -> None:
     async def scene(site: SimSite) -> None:
         leader, other = both(site)
         await put(leader, b"before")
@@ -93,7 +91,7 @@ def test_server_that_was_away_gets_from_the_witness_what_it_lacks(
     play_site(tmp_path, scene, seed=seed)
 
 
-def test_witness_that_has_forgotten_says_so_and_waits_for_the_server_that_knows(
+def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_server(
     tmp_path: Path,
 ) -> None:
     async def scene(site: SimSite) -> None:
@@ -116,7 +114,7 @@ def test_witness_that_has_forgotten_says_so_and_waits_for_the_server_that_knows(
         await leader.crash()
         await other.start()
         await asyncio.sleep(30)
-        assert site.leader is None  # the last word is where nobody can read it
+        assert site.leader is None  # only the crashed server has all entries
         await leader.start()
         await lead(site, leader)
         await site.settle()
@@ -129,7 +127,7 @@ def test_witness_that_has_forgotten_says_so_and_waits_for_the_server_that_knows(
     play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=64 << 10))
 
 
-def test_witness_that_starts_while_a_server_is_away_says_that_it_does_not_know(
+def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(
     tmp_path: Path,
 ) -> None:
     async def scene(site: SimSite) -> None:
@@ -140,7 +138,7 @@ def test_witness_that_starts_while_a_server_is_away_says_that_it_does_not_know(
         await site.wait_for(lambda: site.witness.witness.log_start, "it has forgotten something")
         await other.crash()
         await site.witness.crash()
-        await asyncio.sleep(10)  # the leader steps down, and knows nothing of the other one then
+        await asyncio.sleep(10)  # the leader steps down and forgets the other server's progress
         site.witness.log.clear()
         await site.witness.start()
         await put(leader, b"k")
@@ -159,7 +157,7 @@ def test_witness_that_starts_while_a_server_is_away_says_that_it_does_not_know(
     play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=64 << 10))
 
 
-def test_witness_asks_what_a_server_has_that_comes_back(
+def test_a_witness_fetches_match_indexes_when_a_server_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(site: SimSite) -> None:
@@ -169,7 +167,7 @@ def test_witness_asks_what_a_server_has_that_comes_back(
         heard: list[object] = []
         monkeypatch.setattr(site.witness.witness.retention, "update_match_indexes", heard.append)
         await asyncio.sleep(20)
-        assert not heard  # a log that does not grow costs nothing
+        assert not heard  # an idle witness does not poll
         await other.crash()
         await asyncio.sleep(20)
         heard.clear()
@@ -179,7 +177,7 @@ def test_witness_asks_what_a_server_has_that_comes_back(
     play_site(tmp_path, scene)
 
 
-def test_log_of_the_witness_is_cut_behind_what_both_servers_have(tmp_path: Path) -> None:
+def test_the_witness_trims_entries_that_both_servers_have(tmp_path: Path) -> None:
     async def scene(site: SimSite) -> None:
         leader, _ = both(site)
         for _ in range(5):
@@ -197,7 +195,9 @@ def test_log_of_the_witness_is_cut_behind_what_both_servers_have(tmp_path: Path)
     play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=256 << 10))
 
 
-def test_witness_that_was_away_for_long_begins_where_the_log_does(tmp_path: Path) -> None:
+def test_a_witness_that_was_down_for_long_restarts_at_the_start_of_the_leaders_log(
+    tmp_path: Path,
+) -> None:
     async def scene(site: SimSite) -> None:
         leader, other = both(site)
         await site.witness.crash()
@@ -217,7 +217,7 @@ def test_witness_that_was_away_for_long_begins_where_the_log_does(tmp_path: Path
     play_site(tmp_path, scene)
 
 
-def test_witness_forgets_nothing_that_may_still_be_taken_back(tmp_path: Path) -> None:
+def test_the_witness_trims_no_uncommitted_entries(tmp_path: Path) -> None:
     async def scene(site: SimSite) -> None:
         leader, other = both(site)
         await put(leader, b"k", b"1")
@@ -237,7 +237,7 @@ def test_witness_forgets_nothing_that_may_still_be_taken_back(tmp_path: Path) ->
     play_site(tmp_path, scene)
 
 
-def test_nobody_hands_over_to_a_witness(tmp_path: Path) -> None:
+def test_leadership_is_never_transferred_to_a_witness(tmp_path: Path) -> None:
     async def scene(site: SimSite) -> None:
         leader, other = both(site)
         with pytest.raises(BadLeaderTransferee):
@@ -253,7 +253,7 @@ def test_nobody_hands_over_to_a_witness(tmp_path: Path) -> None:
     play_site(tmp_path, scene)
 
 
-def test_witness_joins_and_is_removed_as_any_member(tmp_path: Path) -> None:
+def test_a_witness_joins_and_is_removed_like_any_member(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = SimCluster(1, tmp_path, 2)
         await cluster.start()
@@ -291,13 +291,13 @@ def test_witness_joins_and_is_removed_as_any_member(tmp_path: Path) -> None:
     run_virtual(main)
 
 
-def test_the_witness_keeps_what_the_disk_of_the_leader_lacks(tmp_path: Path) -> None:
+def test_the_witness_retains_entries_that_the_leaders_disk_lacks(tmp_path: Path) -> None:
     async def scene(site: SimSite) -> None:
         leader, other = both(site)
         slow_down(leader, "log", 60.0)
         for turn in "ab":
             await put_many(leader, turn, 30)
-            await asyncio.sleep(1.5)  # the witness looks what it may forget
+            await asyncio.sleep(1.5)  # the witness tries to trim its log
         ends = leader.log.last_index()
         assert ends < leader.replica.applied_index
         assert site.witness.witness.storage.first_index() <= ends + 1
@@ -312,13 +312,13 @@ def test_the_witness_keeps_what_the_disk_of_the_leader_lacks(tmp_path: Path) -> 
     play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=200 << 10))
 
 
-def test_whatever_takes_a_server_is_refused_by_a_witness_as_by_who_does_not_lead() -> None:
+def test_a_witness_refuses_calls_that_need_databases_with_not_leader() -> None:
     nobody: Any = None
     with pytest.raises(NotLeader):
         WitnessCallRouter(nobody, nobody).serve("write", b"")
 
 
-def test_a_witness_whose_folder_lacks_its_manifest_says_so() -> None:
+def test_a_witness_without_a_manifest_refuses_to_start() -> None:
     disk = SimulatedDisk(Random(0))
     around: Any = SimpleNamespace(disk=disk)
     with pytest.raises(StartRefused, match="/d has an identity but no manifest: it is damaged"):

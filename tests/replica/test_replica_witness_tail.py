@@ -1,4 +1,4 @@
-"""Which entries a witness keeps, and how the list of members says that one is a witness."""
+"""The entries that a witness retains, and the witness flag in the catalog."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ SERVER = Member(1, "n1", ("http://a:1",), ("http://a:2",), False)
 WITNESS = Member(2, "w", ("http://b:1",), (), False, is_witness=True)
 
 
-def test_all_is_kept_until_the_servers_are_known() -> None:
+def test_nothing_is_trimmed_until_the_match_indexes_are_known() -> None:
     tail = WitnessRetention(LIMITS)
     assert tail.min_match_index() is None
     assert tail.trim_index(40) == 0
 
 
-def test_what_every_server_has_goes() -> None:
+def test_entries_that_every_server_has_are_trimmed() -> None:
     tail = WitnessRetention(LIMITS)
     tail.update_match_indexes({1: 30, 2: 20})
     assert tail.trim_index(40) == 20
 
 
-def test_a_new_leader_that_knows_nothing_of_the_other_changes_nothing() -> None:
+def test_an_unknown_match_index_from_a_new_leader_is_ignored() -> None:
     tail = WitnessRetention(LIMITS)
     tail.update_match_indexes({1: 30, 2: 20})
     tail.update_match_indexes({1: 0, 2: 35})
     assert tail.min_match_index() == 30
-    tail.update_match_indexes({2: 35})  # the first has been removed
+    tail.update_match_indexes({2: 35})  # the first server has been removed
     assert tail.min_match_index() == 35
 
 
-def test_what_nobody_has_told_is_neither_covered_nor_lacking() -> None:
+def test_coverage_is_unknown_until_every_server_is_reported() -> None:
     tail = WitnessRetention(LIMITS)
     assert tail.covers_servers(10) is None
-    tail.update_match_indexes({1: 30, 2: 0})  # by a new leader, after this witness has started
+    tail.update_match_indexes({1: 30, 2: 0})  # from a new leader, after this witness started
     assert tail.covers_servers(10) is None
-    assert tail.covers_servers(0)  # nothing is forgotten
+    assert tail.covers_servers(0)  # nothing has been trimmed
     tail.update_match_indexes({1: 30, 2: 9})
     assert tail.covers_servers(10) is False
     assert tail.min_known_match_index() == 9
@@ -50,7 +50,7 @@ def test_what_nobody_has_told_is_neither_covered_nor_lacking() -> None:
     assert tail.covers_servers(10)
 
 
-def test_server_with_an_older_copy_of_its_disk_has_less_than_before() -> None:
+def test_a_restored_older_disk_lowers_the_match_index() -> None:
     tail = WitnessRetention(LIMITS)
     tail.update_match_indexes({1: 30, 2: 30})
     tail.update_match_indexes({1: 20, 2: 20})  # the leader does not know yet that more is committed
@@ -59,23 +59,23 @@ def test_server_with_an_older_copy_of_its_disk_has_less_than_before() -> None:
     assert tail.covers_servers(25) is False
 
 
-def test_too_many_entries_go_though_a_server_lacks_them() -> None:
+def test_entries_beyond_the_count_limit_are_trimmed_although_needed() -> None:
     tail = WitnessRetention(LIMITS)
     tail.update_match_indexes({1: 100, 2: 5})
     assert tail.trim_index(100) == 50
 
 
-def test_too_many_bytes_go_though_a_server_lacks_them() -> None:
+def test_entries_beyond_the_size_limit_are_trimmed_although_needed() -> None:
     tail = WitnessRetention(LIMITS)
     tail.update_match_indexes({1: 40, 2: 5})
     assert tail.record_growth(0, 0)
     assert not tail.record_growth(1, 99)
     for index in range(1, 41):
         assert tail.record_growth(index, index * 100)
-    assert tail.trim_index(40) == 8  # 3,200 bytes are behind it
+    assert tail.trim_index(40) == 8  # 3,200 bytes follow this index
 
 
-def test_only_a_list_with_a_witness_is_of_the_newer_format() -> None:
+def test_only_a_catalog_with_a_witness_uses_the_newer_format() -> None:
     assert unpack_member(pack_member(WITNESS)) == WITNESS
     assert len(pack_member(SERVER)) == 5
     for members, version in (((SERVER,), 1), ((SERVER, WITNESS), 2)):

@@ -1,1 +1,4 @@
-"""Whole clusters from one seed under every fault at once: ``python -m tests.simulation``."""
+"""The cluster simulator: whole clusters under all faults at once, reproducible from a seed.
+
+Run it with ``python -m tests.simulation``.
+"""

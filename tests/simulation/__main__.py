@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 def orders(options: argparse.Namespace) -> Iterator[Order]:
-    """Yield the seeds in order, until there are enough or the time is over."""
+    """Yield the seeds in order, until there are enough or the time is up."""
     deadline_s = time.monotonic() + options.minutes * 60
     for seed in range(options.first, options.first + options.seeds):
         if time.monotonic() > deadline_s:
@@ -43,7 +43,7 @@ def parse() -> argparse.Namespace:
 
 
 def commit() -> str:
-    """Return the commit that the code is of, marked if files differ from it."""
+    """Return the current commit, marked as dirty if files differ from it."""
     command = ["git", "describe", "--always", "--dirty", "--abbrev=12"]
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     return found.stdout.strip() or "unknown"
@@ -88,7 +88,7 @@ def main() -> int:
         slots = context.Semaphore(options.processes)
 
         def paced() -> Iterator[Order]:
-            # ``imap`` would take all orders at once and never notice that the time is over.
+            # ``imap`` would consume all seeds at once and never notice that the time is up.
             for order in orders(options):
                 slots.acquire()
                 yield order

@@ -1,4 +1,4 @@
-"""Clients of a second database: money moves once and is never made, whatever fails."""
+"""The bank workload: SQL transfers happen exactly once and preserve the total, under any fault."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.simulation.world import World
 
 ACCOUNTS, AMOUNT = 6, 50
 SHEETS = 12
-_TRIES = 40  # at one transfer, all under its key
+_TRIES = 40  # per transfer, all with the same idempotency key
 _MAKE = (
     "CREATE TABLE IF NOT EXISTS accounts(id INTEGER PRIMARY KEY, amount INTEGER)",
     "CREATE TABLE IF NOT EXISTS transfers(name TEXT)",
@@ -39,7 +39,7 @@ _WRITTEN = "SELECT min(number) || ' ' || max(number) FROM sheets"
 
 
 def require_done(answer: pb.ExecuteResponse, what: str) -> None:
-    """Raise RequestTooLarge if a full disk had no room for it: nothing else here is large."""
+    """Require success. Raise RequestTooLarge for SQLITE_TOOBIG, which here means a full disk."""
     if answer.error.name == "SQLITE_TOOBIG":
         raise RequestTooLarge
     require(not answer.HasField("error"), f"{what}: {answer.error}")
@@ -73,14 +73,14 @@ class Bankers:
         return rng.choice(members)
 
     async def _found(self, member: SimServer) -> None:
-        with suppress(DatabaseExists):  # by an attempt of which nobody knew what had become
+        with suppress(DatabaseExists):  # created by an attempt with an unknown outcome
             await member.ask(member.replica.databases.create(NAME))
         answer = await member.ask(execute(member, *_MAKE))
         require_done(answer, "the bank is not founded")
         self._open = True
 
     async def _founder(self) -> None:
-        """Make and drop another database, over and over."""
+        """Create and drop another database repeatedly."""
         rng = random.Random(f"{self._world.seed}/founder")
         while self._world.active:
             try:
@@ -93,7 +93,7 @@ class Bankers:
             await asyncio.sleep(rng.uniform(0, 2))
 
     async def _clerk(self) -> None:
-        """Write all sheets anew, over and over; nobody ever sees some of them written."""
+        """Repeatedly rewrite all sheets in one large transaction, and check that it is atomic."""
         rng = random.Random(f"{self._world.seed}/clerk")
         written = 0
         while self._world.active:
@@ -144,13 +144,13 @@ class Bankers:
             max_staleness_ms=1000,
         )
         rows, head = await member.ask(answer_to(member, request))
-        # A member that lags may not have heard yet of what the bank was founded with.
+        # A lagging member may not have applied the creation of the tables yet.
         lags = consistency != pb.LINEARIZABLE and head.error.message == "no such table: accounts"
         require(lags or rows == [ACCOUNTS * AMOUNT], f"{member.name} counts {rows} {head.error}")
         self._world.coverage.hit("totals read")
 
     async def _transfer(self, rng: random.Random, name: str) -> None:
-        """Move money under one key until it is known what has become of it."""
+        """Make one transfer, retrying with the same idempotency key until the outcome is known."""
         member = self._member(rng)
         _, version = await member.ask(query(member, "SELECT 1"))
         key = f"{version}:{name}"
@@ -181,7 +181,7 @@ class Bankers:
         talk = Talk(member)
         begun = await member.ask(talk.begin(idempotency_key=key, timeout_ms=500))
         if not begun.open:
-            return  # an attempt before was committed
+            return  # an earlier attempt was committed
         for step in (
             partial(talk.execute, _TAKE, (1, source)),
             partial(talk.execute, _TAKE, (-1, target)),
@@ -190,10 +190,10 @@ class Bankers:
         ):
             answer = await member.ask(step())
             if answer.HasField("error"):
-                raise Gone  # rolled back: begin again
+                raise Gone  # rolled back, so retry
 
     async def check(self, member: SimServer) -> None:
-        """After the last fault: what was done is there, once."""
+        """After the last fault, check that each acknowledged transfer exists exactly once."""
         if not self._open:
             return
         names, _ = await member.ask(query(member, "SELECT name FROM transfers"))

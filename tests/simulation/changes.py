@@ -1,4 +1,4 @@
-"""Members are added, promoted, demoted and removed all the time."""
+"""The workload that continually adds, promotes, demotes and removes members."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _MOST = 7
 
 
 class MembershipChanges:
-    """One change after another, through any member."""
+    """Makes one random membership change after another, through any member."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -33,7 +33,7 @@ class MembershipChanges:
             await asyncio.sleep(self._rng.uniform(0.3, 2 * pace_s))
             members = self._world.answering()
             if not members or self._world.is_forgetting:
-                continue  # an operator mends one thing before he changes another
+                continue  # an operator repairs one problem before making another change
             try:
                 await self._change(self._rng.choice(members))
             except (DqliteError, Gone, ProposalDropped) as error:

@@ -1,8 +1,9 @@
-"""Checkpoints are torn, given up, refused and repeated, and so are the starts behind them.
+"""A scenario in which checkpoints are torn, cancelled, refused and retried, as are restarts.
 
-Pages are logged as deltas, so each start needs every page as it was at the base (rule 25). Whole
-files of other members would hide a page that is not: nobody but the one member whose pages rot may
-take one. Only every third seed has more members than one.
+Pages are logged as deltas, so each start needs every page as it was at the base (invariant "exact
+delta base"). A repair would hide a wrong page, so only the one member whose disk corrupts pages may
+use one. Only every third seed has more than one member.
+
 ``python -m tests.simulation.checkpoints FIRST COUNT`` runs that many seeds.
 """
 
@@ -34,10 +35,10 @@ from tests.simulation.churn import READING, Churn, Stopped
 from tests.simulation.sizes import KIB, TIGHT_LIMITS
 
 _STOPS_WITHIN_S = 1.0
-_WAITS_MAX = 14  # of a checkpoint for something
-_STARTS_MAX = 8  # one after the other that may be cut short
+_WAITS_MAX = 14  # awaits within one checkpoint
+_STARTS_MAX = 8  # consecutive starts that may be interrupted
 _FILES = (".undo", ".sqlite", ".base", ".sums", ".seg")
-_CUTS = (  # one after the other: on which kind of file the power goes
+_CUTS = (  # the kinds of file on which consecutive power cuts happen
     (".undo",),
     (".sqlite", ".sqlite"),
     (".seg", ".undo"),
@@ -52,11 +53,11 @@ _FILL = (
 
 
 class Member(SimReplica):
-    """Takes no other member's file unless its own pages rot."""
+    """A member that records a failure if it starts a repair although its disk corrupts nothing."""
 
     rots = False
     healed_without_need = ""
-    installed = 0  # snapshots, in all lives
+    installed = 0  # snapshots, across all restarts
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         healer, installer = self.parts.repairer, self.parts.installer
@@ -77,7 +78,7 @@ class Member(SimReplica):
 
 
 class Cluster(SimCluster):
-    """Made of such members."""
+    """A cluster of members that must not need repairs."""
 
     def make_member(self, number: int) -> SimReplica:
         return Member(self, number)
@@ -85,7 +86,7 @@ class Cluster(SimCluster):
 
 @types.coroutine
 def _given_up(work: Coroutine[Any, Any, None], waits: int) -> Generator[Any, Any, None]:
-    """Await ``work`` in a task that is cancelled when it waits for the ``waits``th time."""
+    """Await ``work``, and cancel the current task when it suspends for the ``waits``th time."""
     task, failed = asyncio.current_task(), None
     assert task is not None
     while True:
@@ -103,9 +104,9 @@ def _given_up(work: Coroutine[Any, Any, None], waits: int) -> Generator[Any, Any
 
 
 class Checkpoints(Churn):
-    """What clients ask, and what goes wrong with the checkpoints meanwhile."""
+    """The client requests and the checkpoint faults of one run."""
 
-    patience_s = (0.01, 0.05, 0.5, 0.5)  # a member that is dead never answers
+    patience_s = (0.01, 0.05, 0.5, 0.5)  # a crashed member never responds
 
     def __init__(self, cluster: SimCluster, seed: int, duration_s: float) -> None:
         super().__init__(cluster, seed, duration_s)
@@ -122,9 +123,9 @@ class Checkpoints(Churn):
 
     async def _calm_down(self) -> None:
         await super()._calm_down()
-        await self._cluster.settle()  # one may have lost power at the last moment
+        await self._cluster.settle()  # a member may have lost power at the last moment
         for member in self._members():
-            if member.rots:  # else the comparison may be the first to read a page
+            if member.rots:  # otherwise the comparison may be the first to read a page
                 await member.parts.scrubber.scrub_all()
                 await self._cluster.wait_for(
                     lambda member=member: not any(one.damage.page_numbers for one in member.hosted),
@@ -153,9 +154,9 @@ class Checkpoints(Churn):
         return super()._actions() | mine
 
     async def _put(self, member: SimReplica, _name: str, rng: random.Random) -> None:
-        """Change a key that nobody else changes; its value begins with how often that was tried.
+        """Write a key that no other client uses. Its value starts with the number of attempts.
 
-        One of which nobody knows what has become is left as it is: it may still change.
+        A key is not reused after an unknown outcome, because that write may still take effect.
         """
         key = self._free.pop() if self._free else b"key%d" % len(self._tried)
         self._tried[key] += 1
@@ -165,7 +166,7 @@ class Checkpoints(Churn):
         self._free.insert(0, key)
 
     async def _checkpoint(self, member: SimReplica, _name: str, rng: random.Random) -> None:
-        """Bring the files up to date, after some attempts that were given up."""
+        """Run a complete checkpoint, after a few cancelled attempts."""
         for _ in range(rng.choice((0, 1, 1, 3))):
             await self._give_up(member, "", rng)
             if rng.random() < 0.5:
@@ -176,12 +177,12 @@ class Checkpoints(Churn):
         await member.replica.checkpoint()
 
     async def _give_up(self, member: SimReplica, _name: str, rng: random.Random) -> None:
-        """Ask for a checkpoint, and give up at any moment at which it waits for something."""
+        """Start a checkpoint, and cancel it at a random await."""
         waits = rng.randrange(1, _WAITS_MAX)
         await self._see(asyncio.ensure_future(_given_up(member.replica.checkpoint(), waits)))
 
     async def _interrupt(self, member: SimReplica, _name: str, rng: random.Random) -> None:
-        """Ask for a checkpoint, and give up while it writes some kind of file."""
+        """Start a checkpoint, and cancel it while it writes a random kind of file."""
         work = asyncio.ensure_future(member.replica.checkpoint())
         suffix = rng.choice((*_FILES, ".base", ".base", ".base"))
 
@@ -221,7 +222,7 @@ class Checkpoints(Churn):
         await self._on_leader(name, _FILL.format(rng.choice((10, 100))))
 
     async def _restore(self, member: SimReplica, name: str, rng: random.Random) -> None:
-        """Put another database under a name that is taken."""
+        """Replace a database by a new one with the same name."""
         await member.replica.databases.drop(name)
         await member.replica.databases.create(name)
         await self._write(member, name, rng)
@@ -241,10 +242,10 @@ class Checkpoints(Churn):
                 tasks.create_task(self._hurt(member))
 
     async def _hurt(self, victim: Member) -> None:
-        """Give one member trouble of its own, whatever the others have."""
+        """Inject faults into one member, independently of the others."""
         rng = random.Random(f"{self._seed}/{victim.name}/trouble")
         faults = (*[self._tear] * 6, self._fill_disk, self._hold_up, self._leave)
-        pause_s = 0.3 if len(self._members()) == 1 else 4.0  # there must be a leader at times
+        pause_s = 0.3 if len(self._members()) == 1 else 4.0  # leave time for elections
         while self._goes_on:
             await asyncio.sleep(rng.uniform(0, pause_s))
             if victim.number == 2 and rng.random() < 0.1:
@@ -253,7 +254,7 @@ class Checkpoints(Churn):
             self._check()
 
     async def _tear(self, victim: SimReplica) -> None:
-        """Cut the power at some operation on one kind of file, over and over."""
+        """Cut the power several times, each time at an operation on one kind of file."""
         for number, suffix in enumerate(self._rng.choice(_CUTS)):
             await self._press(victim, give_up=number == 0)
             left = self._rng.randrange(1, 8 if suffix == ".sqlite" else 4)
@@ -270,7 +271,7 @@ class Checkpoints(Churn):
             await self._restart(victim)
 
     async def _press(self, victim: SimReplica, *, give_up: bool) -> None:
-        """Change some pages, perhaps with checkpoints between that are given up."""
+        """Change some pages, optionally with cancelled checkpoints in between."""
         changes = (self._put, self._change, self._put)
         given_up = (self._give_up, self._interrupt, *changes) if give_up else ()
         for action in (*changes, *given_up):
@@ -278,7 +279,7 @@ class Checkpoints(Churn):
                 await self._attempt(action, victim, self._rng)
 
     async def _fill_disk(self, victim: SimReplica) -> None:
-        """Find no room for the pages that are saved before a checkpoint."""
+        """Fail the write of a checkpoint's undo file with ENOSPC."""
         left = self._rng.randrange(3)
 
         def fault(operation: str, path: str) -> OSError | None:
@@ -305,7 +306,7 @@ class Checkpoints(Churn):
         victim.disk.fault = None
 
     async def _hold_up(self, victim: SimReplica) -> None:
-        """Let checkpoints fail, or end incomplete, as readers on old snapshots make them."""
+        """Make checkpoints fail or end incomplete, as readers on old snapshots do."""
         rng = self._rng
 
         def held_up(checkpoint: Callable[..., CheckpointResult]) -> Any:
@@ -326,7 +327,7 @@ class Checkpoints(Churn):
             del hosted.db.checkpoint
 
     async def _leave(self, victim: SimReplica) -> None:
-        """Be away until only a snapshot helps."""
+        """Keep a member down for long enough that it needs a snapshot."""
         await victim.crash()
         await asyncio.sleep(self._rng.uniform(1, 5))
         await self._start(victim)
@@ -341,7 +342,7 @@ class Checkpoints(Churn):
             self.did["bits rotten"] += 1
 
     async def _restart(self, victim: SimReplica) -> None:
-        """Start again and again, and lose power on the way, also while the log is replayed."""
+        """Restart a member repeatedly, with power cuts during the start and the replay."""
         for _ in range(self._rng.randrange(1, _STARTS_MAX)):
             self._note_cut(victim)
             self._check()
@@ -370,7 +371,7 @@ class Checkpoints(Churn):
 
 
 def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
-    """Run one seed; return what was done, or raise what did not hold."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
     rng = random.Random(f"{seed}/checkpoints")
     limits = replace(
         TIGHT_LIMITS,
@@ -380,7 +381,7 @@ def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
         multi_part_threshold_bytes=rng.choice((6 * KIB, 48 << 20)),
         max_part_frames_bytes=4 * KIB,
         page_size=rng.choice((512, 1024, 4096)),
-        downgrade_window_s=0.0,  # also when the log has none any more
+        downgrade_window_s=0.0,  # even if the log contains no deltas
     )
 
     async def main() -> Counter[str]:
@@ -400,7 +401,7 @@ def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
 
 
 def run_seeds(simulate: Callable[[int, Path], Counter[str]]) -> int:
-    """Run the seeds that the command line names, and say what was met; return how many failed."""
+    """Run the seeds given on the command line and print event counts; return how many failed."""
     first, seeds = int(sys.argv[1]), int(sys.argv[2])
     met: Counter[str] = Counter()
     failed = []

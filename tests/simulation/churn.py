@@ -1,4 +1,4 @@
-"""Databases come and go while members lose power at any operation of the disk, also at the start.
+"""A scenario that creates and drops databases while members lose power at any disk operation.
 
 ``python -m tests.simulation.churn FIRST COUNT`` runs that many seeds.
 """
@@ -32,13 +32,13 @@ _EXPECTED = (PowerCut, DiskFailed)
 
 
 class Stopped(Exception):
-    """A member has stopped by itself, and no disk was to blame."""
+    """A member stopped although no injected fault explains it, or lost acknowledged data."""
 
 
 class Churn:
     """The clients and the faults of one seed."""
 
-    patience_s = (0.01, 0.05, 10.0, 10.0)  # of clients, drawn for each request
+    patience_s = (0.01, 0.05, 10.0, 10.0)  # client timeouts, one drawn for each request
 
     def __init__(self, cluster: SimCluster, seed: int, duration_s: float) -> None:
         self._cluster = cluster
@@ -49,7 +49,7 @@ class Churn:
         self.did: Counter[str] = Counter()
 
     async def run(self) -> None:
-        """Do everything at once, then let the members agree."""
+        """Run clients and faults concurrently, then check that all members are identical."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._judge())
             tasks.create_task(self._disturb())
@@ -60,7 +60,7 @@ class Churn:
         self._check()
 
     async def _calm_down(self) -> None:
-        """End what is still wrong, and let the members see to the rest."""
+        """End all faults, and give the members time to recover."""
         for member in self._cluster.members:
             member._workers.latency_s = quick_jobs
             member.disk.cut_power_at = None
@@ -82,7 +82,7 @@ class Churn:
 
     # --- clients ---------------------------------------------------------------------------------
     def _actions(self) -> dict[Callable[..., Awaitable[Any]], int]:
-        """Return what clients do, and how often each."""
+        """Return the client operations with their relative frequencies."""
         return {
             self._create: 3,
             self._drop: 2,
@@ -94,7 +94,7 @@ class Churn:
         }
 
     async def _ask(self, rng: random.Random) -> None:
-        """Send requests to any member; some clients give up soon."""
+        """Send random requests to random members, some with short timeouts."""
         actions = self._actions()
         while self._goes_on:
             await asyncio.sleep(rng.uniform(0, 0.05))
@@ -107,17 +107,17 @@ class Churn:
     async def _attempt(
         self, action: Callable[..., Awaitable[Any]], member: SimReplica, rng: random.Random
     ) -> None:
-        """Send one request; whoever asks it may see the member die, and may give up."""
+        """Send one request, tolerating a timeout or a crash of the member."""
         try:
             async with asyncio.timeout(rng.choice(self.patience_s)):
                 await action(member, rng.choice(NAMES), rng)
             self.did[action.__name__.strip("_")] += 1
         except (DqliteError, TimeoutError, PowerCut) as error:
-            was_up = member.stopped_by is None  # else its parts may contradict each other
+            was_up = member.stopped_by is None  # a stopped member's state may be inconsistent
             if was_up and isinstance(error, Fatal) and not isinstance(error, DiskFailed):
                 raise
         except AssertionError as error:
-            if "before the crash" not in str(error):  # as the kit says of a stopped worker
+            if "before the crash" not in str(error):  # the test kit's error for a stopped worker
                 raise
 
     async def _create(self, member: SimReplica, name: str, _rng: random.Random) -> None:
@@ -184,7 +184,7 @@ class Churn:
         return fault
 
     async def _start(self, victim: SimReplica) -> None:
-        """Start a member, however often the power goes meanwhile; some of its threads are slow."""
+        """Start a member, retrying after each power cut, and slow down some of its threads."""
         rng = self._rng
         while True:
             if rng.random() < 0.5:
@@ -204,7 +204,7 @@ class Churn:
 
 
 def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
-    """Run one seed on three members; return what was done, or raise what did not hold."""
+    """Run one seed on three members and return its event counts. Raises on a violation."""
     limits = replace(TIGHT_LIMITS if seed % 2 else limits_of(seed), apply_delay_s=0.002)
 
     async def main() -> Counter[str]:

@@ -1,4 +1,4 @@
-"""Clients that do everything at once and judge every answer."""
+"""Key-value clients that run all kinds of operations concurrently and check every response."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ UNKNOWN = (Gone, OutcomeUnknown)
 
 @dataclass(slots=True)
 class Asked:
-    """One request: when it was sent, and below which revision its answer must not lie."""
+    """One request in flight: its member, its start time, and the lowest acceptable revision."""
 
     member: SimServer
     floor: int
@@ -30,18 +30,18 @@ class Asked:
 
 
 class Clients:
-    """What all clients of one run know together."""
+    """The key-value clients of one run, and their shared knowledge of the store."""
 
     def __init__(self, world: World, operations: int, duration_s: float) -> None:
         self.world = world
         self.left = operations
         self.pause_s = duration_s * _CLIENTS / max(operations, 1)
-        self.floor = 1  # the newest revision that a finished request has proven
-        self.refused: set[bytes] = set()  # values of requests that had no effect, surely
+        self.floor = 1  # the newest revision that a completed request has observed
+        self.refused: set[bytes] = set()  # values of requests that definitely had no effect
         self._values = 0
 
     async def run(self) -> None:
-        """Work until the operations are used up, or the run has taken far too long."""
+        """Run the clients until the operations are used up or the run ends."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(_CLIENTS):
                 tasks.create_task(self._client(number))
@@ -74,7 +74,7 @@ class Clients:
                 await asyncio.sleep(rng.uniform(0, 0.2))
             await asyncio.sleep(rng.uniform(0, self.pause_s))
 
-    # --- how to ask ------------------------------------------------------------------------------
+    # --- helpers for requests ---------------------------------------------------------------------
     def member(self, rng: random.Random) -> SimServer:
         members = self.world.answering()
         if not members:
@@ -89,12 +89,12 @@ class Clients:
         return f"{self._values}:".encode() + rng.randbytes(rng.choice(_SIZES))
 
     def _written(self, asked: Asked, revision: int) -> None:
-        """A write was acknowledged: its revision is newer than all that was known before."""
+        """Check that an acknowledged write is newer than every revision known at its start."""
         require(revision > asked.floor, f"a write got {revision} after {asked.floor} was known")
         self.floor = max(self.floor, revision)
 
     def _was_read(self, asked: Asked, revision: int) -> None:
-        """A linearizable answer: not older than what was known when it was asked for."""
+        """Check that a linearizable read is not older than any revision known at its start."""
         require(
             revision >= asked.floor,
             f"stale: {asked.member.name} answered at {revision}, {asked.floor} was known at "
@@ -112,7 +112,7 @@ class Clients:
         await self.put_key(rng, rng.choice(KEYS), 0)
 
     async def put_key(self, rng: random.Random, key: bytes, lease: int) -> int:
-        """Put a value never used before; return its revision."""
+        """Put a unique value, and return its revision."""
         member, value = self.member(rng), self.value(rng)
         asked = self._begin(member)
         request = rpc.PutRequest(key=key, value=value, lease=lease)
@@ -134,7 +134,7 @@ class Clients:
                 raise result
 
     async def _write(self, request: Any, asked: Asked, values: list[bytes]) -> Any:
-        """Send a write; what is refused must never take effect."""
+        """Send a write. If it is refused, record that its values must never appear."""
         try:
             return await asked.member.ask(request)
         except RequestRefused:
@@ -172,7 +172,7 @@ class Clients:
         )
 
     async def compare_and_swap(self, rng: random.Random) -> None:
-        """Raise a key from a version known to the history, sometimes an old one."""
+        """Run a compare-and-swap against a version from the history, sometimes an outdated one."""
         history, key, value = self.world.history, rng.choice(KEYS), self.value(rng)
         other, second = rng.choice([k for k in KEYS if k != key]), self.value(rng)
         guess = history.at(key, max(1, history.revision - rng.choice((0, 0, 0, 0, 20))))
@@ -219,7 +219,7 @@ class Clients:
         try:
             await member.ask(member.kv.compact(request))
         except RequestRefused:
-            return  # compacted already, or this member is behind the history
+            return  # already compacted, or this member is behind the history
         self.world.coverage.hit("compactions")
 
     # --- reads -----------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class Clients:
         await self._read(rng, KEYS[start], rng.choice((b"\x00", KEYS[-1], b"l")))
 
     def _reader(self, rng: random.Random) -> SimServer:
-        """Choose whom to read from: gladly one that may be behind without knowing it."""
+        """Choose a member to read from, preferring those that may be stale without knowing it."""
         doubtful = [m for m in self.world.answering() if m.deposed or self.world.is_cut_off(m)]
         return rng.choice(doubtful) if doubtful and rng.random() < 0.5 else self.member(rng)
 
@@ -265,7 +265,7 @@ class Clients:
         history.check_pairs("read of the past", response.kvs, KEYS[0], b"\x00", past)
 
     async def read_locally(self, rng: random.Random) -> None:
-        """A serializable read may be old, but never wrong, and never older than the last."""
+        """Check that a serializable read is correct at its revision, and never goes backwards."""
         member = self.member(rng)
         key = rng.choice(KEYS)
         life, before = member.lives, member.kv.revision
@@ -280,7 +280,7 @@ class Clients:
             revision, lambda: history.check_pairs("local read", response.kvs, key, b"", revision)
         )
 
-    # --- at the end ------------------------------------------------------------------------------
+    # --- final checks -----------------------------------------------------------------------------
     def check_refused(self) -> None:
         done = self.refused & self.world.history.by_value.keys()
         require(not done, f"refused, yet executed: {sorted(done)[:3]}")

@@ -1,4 +1,4 @@
-"""What must hold of Raft at every step, judged from what members send and apply."""
+"""The checker of Raft's safety properties, based on what members send and apply."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _COMPARED_AT_ELECTION = 64
 
 
 class Violation(AssertionError):
-    """An invariant does not hold."""
+    """An invariant was violated."""
 
 
 def require(holds: bool, text: str) -> None:
@@ -35,7 +35,7 @@ def require(holds: bool, text: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """An entry by its term, kind and checksum."""
+    """The identity of an entry: its term, kind and checksum."""
 
     term: int
     kind: EntryKind
@@ -48,7 +48,7 @@ def content_of(entry: Entry) -> Content:
 
 @dataclass(slots=True)
 class Promise:
-    """What a member has told others is on its disk."""
+    """The term, vote and log position that a member has acknowledged as durable."""
 
     term: int = 0
     vote: int = 0
@@ -57,7 +57,7 @@ class Promise:
 
 
 class Consensus:
-    """Sees every message that leaves a member and every entry that one applies."""
+    """Checks every message that a member sends and every entry that it applies."""
 
     def __init__(self, coverage: Coverage) -> None:
         self.coverage = coverage
@@ -72,7 +72,7 @@ class Consensus:
 
     # --- election safety, leader completeness ----------------------------------------------------
     def leads(self, member_id: int, raw: RawNode) -> None:
-        """A member takes itself for the leader of its term."""
+        """Check that a member that considers itself leader is the only leader of its term."""
         known = self.leaders.get(raw.term)
         require(
             known in (None, member_id),
@@ -87,7 +87,7 @@ class Consensus:
         if self._last_leader not in (0, member_id):
             self.coverage.hit("leader changes")
         self._last_leader = member_id
-        # An old leader may hear of its own election late; then later terms may have committed.
+        # A leader may learn of its election late, when later terms have already committed entries.
         if raw.term < self.newest_term:
             return
         self.newest_term = raw.term
@@ -106,7 +106,7 @@ class Consensus:
 
     # --- log matching, durability of promises ----------------------------------------------------
     def sent(self, member_id: int, message: Message, raw: RawNode) -> None:
-        """``message`` leaves the member."""
+        """Check a message that a member is sending."""
         if message.kind in _LEADERS_OWN:
             if message.term == raw.term:
                 self.leads(member_id, raw)
@@ -124,7 +124,7 @@ class Consensus:
             promise.vote = message.to
 
     def _check_chain(self, message: Message) -> None:
-        """(index, term) names one entry with one predecessor, hence one whole prefix."""
+        """Check that each (index, term) has one content and one predecessor, hence one prefix."""
         before = message.log_term
         for entry in message.entries:
             found = (content_of(entry), before)
@@ -148,11 +148,11 @@ class Consensus:
             promise.last_term, promise.last_index = log_term, message.index
 
     def forgot(self, member_id: int) -> None:
-        """An older copy of its disk was put back: it can not keep what it promised since."""
+        """Discard a member's promises, because its disk was restored from an older copy."""
         self._promises.pop(member_id, None)
 
     def restarted(self, member_id: int, state: HardState, last_term: int, last_index: int) -> None:
-        """A member came up with this on its disk."""
+        """Check that a restarted member's disk has everything that the member acknowledged."""
         promise = self._promises.get(member_id)
         if promise is None:
             return
@@ -174,7 +174,7 @@ class Consensus:
 
     # --- state machine safety --------------------------------------------------------------------
     def applies(self, member_id: int, entries: Sequence[Entry]) -> None:
-        """The member is about to apply ``entries`` as committed."""
+        """Check that the entries a member is about to apply equal those that others applied."""
         for entry in entries:
             found = content_of(entry)
             known = self.committed.get(entry.index)
@@ -198,7 +198,7 @@ class Consensus:
             self.coverage.hit("joint changes")
 
     def _part_committed(self, content: codec.EntryContent | None) -> None:
-        open_ones = self._unfinished  # databases with a transaction in parts that has not ended
+        open_ones = self._unfinished  # databases with an incomplete multi-part transaction
         if content is None:
             self.coverage.hit("transactions never ended", len(open_ones))
             open_ones.clear()

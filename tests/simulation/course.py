@@ -1,4 +1,4 @@
-"""One seed from start to verdict."""
+"""One run of the simulator: start a cluster, apply workloads and faults, and verify the result."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.simulation.watchers import Watcher
 from tests.simulation.world import World
 
 _WATCHERS = 6
-_PATIENCE = 3.0  # times the duration, for clients that were held up
+_PATIENCE = 3.0  # times the duration, for clients that faults have delayed
 _LEASES_END_S = 30.0
 _WATCHERS_END_S = 60.0
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What one seed gave."""
+    """The result of one seed: its coverage, and its failure if there was one."""
 
     seed: int
     coverage: Coverage = field(default_factory=Coverage)
@@ -45,7 +45,7 @@ def simulate(
     operations: int = 2000,
     kind: type[World] = World,
 ) -> Outcome:
-    """Run one seed; ``folder`` must not exist and holds a few small scratch files."""
+    """Run one seed. The directory must not exist yet, and receives a few small scratch files."""
     folder.mkdir(parents=True)
     outcome = Outcome(seed)
     worlds: list[World] = []
@@ -58,7 +58,7 @@ def simulate(
             await _course(world, virtual_seconds, operations)
         finally:
             world.over = True
-            # Nothing may be left running: what it would do then says nothing.
+            # Stop every member, since errors during the teardown would be meaningless.
             for member in world.members:
                 if member.up:
                     await member.crash()
@@ -80,7 +80,7 @@ def _told(error: BaseException) -> str:
 
 
 async def _course(world: World, duration_s: float, operations: int) -> None:
-    """Run everything side by side; a violation ends it all."""
+    """Run all workloads and faults concurrently, and cancel them at the first violation."""
     loop = asyncio.get_running_loop()
     work = loop.create_task(_work(world, duration_s, operations))
     await asyncio.wait([work, world.broken], return_when=asyncio.FIRST_COMPLETED)
@@ -114,7 +114,7 @@ async def _work(world: World, duration_s: float, operations: int) -> None:
                 tasks.create_task(faults)
         await world.settle()
         await _eventually(tenants.all_gone, "no lease outlives its end", _LEASES_END_S)
-        await asyncio.sleep(_LEASES_END_S)  # for leases whose holder never got a key attached
+        await asyncio.sleep(_LEASES_END_S)  # for leases to which no key was attached
         await world.settle()
         await _eventually(
             lambda: all(watcher.is_complete() for watcher in watchers),
@@ -129,7 +129,7 @@ async def _work(world: World, duration_s: float, operations: int) -> None:
 
 
 async def _last(world: World, duration_s: float, clients: asyncio.Task[None]) -> None:
-    """End the faults once the time is over and the operations are done."""
+    """End the faults once the time is up and the clients have finished."""
     await asyncio.sleep(duration_s)
     await asyncio.wait([clients], timeout=_PATIENCE * duration_s)
     world.active = False

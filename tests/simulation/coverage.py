@@ -1,10 +1,10 @@
-"""What a run reached: a simulation that never meets a fault proves nothing about it."""
+"""Counters of the events that a run reached. A fault that never occurred has not been tested."""
 
 from __future__ import annotations
 
 from collections import Counter
 
-# In the order in which they are shown; every one must be reached by a run of some length.
+# In display order. A sufficiently long run must reach each of them.
 REACHED = (
     "operations",
     "operations with unknown outcome",
@@ -64,7 +64,7 @@ REACHED = (
 
 
 class Coverage(Counter[str]):
-    """Counts by name; counting a name that is not listed is a mistake."""
+    """Event counts by name. Only names that are listed in ``COVERAGE_EVENTS`` may be counted."""
 
     def hit(self, name: str, times: int = 1) -> None:
         assert name in REACHED, name

@@ -1,7 +1,8 @@
-"""A random page is damaged at a random moment on each path by which data leaves a member.
+"""A scenario that damages a random page on each path by which data leaves a member.
 
 The damage hits one member of three, in a database file or in a temporary copy of its content. Each
 request to that member must return what a model has, or fail. No damage may reach another member.
+
 ``python -m tests.simulation.damaged_pages FIRST COUNT`` runs that many seeds.
 """
 
@@ -32,7 +33,7 @@ from tests.kit.sim_scenes import assert_identical, leader_of, play, put
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
 from tests.simulation.checkpoints import run_seeds
 
-_ROUNDS = 3  # of all paths
+_ROUNDS = 3  # repetitions of each path
 _KEYS = 60
 _SIZES = (200, 900, 3000)  # of values; the largest need overflow pages
 _ALL_KEYS = rpc.RangeRequest(key=b"k", range_end=b"l")
@@ -42,7 +43,7 @@ _RESTARTS_MAX = 8
 
 
 class DamagedPages:
-    """The course of one seed."""
+    """One seeded run of the damaged-pages scenario."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
@@ -53,7 +54,7 @@ class DamagedPages:
         self.did: Counter[str] = Counter()
 
     async def run(self) -> None:
-        """Take every path several times under damage, then compare all members."""
+        """Exercise every path several times under damage, then compare all members."""
         await leader_of(self._cluster).replica.databases.create(NAME)
         await execute(leader_of(self._cluster), "CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
         for number in range(_KEYS):
@@ -76,7 +77,7 @@ class DamagedPages:
         assert not any(member.parts.counters.damaged_pages for member in self._sound)
 
     async def _prepare(self) -> None:
-        """Have all data in the victim's files and none of it in SQLite's caches."""
+        """Move all data into the victim's files, and out of SQLite's caches."""
         await self._settle()
         await self._repaired()
         await self._write(await self._lead(self._sound[0]), self._rng.randrange(_KEYS))
@@ -106,7 +107,7 @@ class DamagedPages:
         )
 
     async def _lead(self, member: SimReplica) -> SimReplica:
-        """Ask ``member`` to lead; return the leader, which is another if that one refuses."""
+        """Try to make ``member`` the leader, and return the actual leader."""
         leader: SimReplica = await self._cluster.wait_for(lambda: self._cluster.leader, "a leader")
         if leader is not member:
             with suppress(DqliteError):
@@ -220,11 +221,12 @@ class DamagedPages:
         images = [(record.name, path, member.disk.read(path)) for record, path in copy.files]
         copy.close()
         for name, path, image in images:
-            if sha256(image).digest() == copy.sha256[path]:  # or the archive refuses the file
+            # Otherwise the archive refuses the file.
+            if sha256(image).digest() == copy.sha256[path]:
                 await self._compare(name, image)
 
     async def _compare(self, name: str, image: bytes) -> None:
-        """Require that ``image`` equals the file of a sound member, and that it has the model."""
+        """Require that ``image`` equals the file of an intact member, and matches the model."""
         sound = self._sound[0].replica
         await sound.read_barrier()
         copy = await (sound.copy_primary() if name == "etcd" else sound.databases.copy(name))
@@ -242,13 +244,13 @@ class DamagedPages:
         await self._catch_up(member, self._sound[0])
 
     async def _catch_up(self, behind: SimReplica, sender: SimReplica) -> None:
-        """Let a member miss entries that the others drop, so that it needs a snapshot."""
+        """Make a member miss entries that the others trim, so that it needs a snapshot."""
         fault, self._victim.disk.fault = self._victim.disk.fault, None
         await self._lead(sender)
         await behind.crash()
         for _ in range(3):
             await self._write(self._sound[0], self._rng.randrange(_KEYS))
-        await asyncio.sleep(11)  # the log is kept for a while after a snapshot
+        await asyncio.sleep(11)  # the log is retained for a while after a snapshot
         for member in self._cluster.members:
             if member.up:
                 await member.replica.checkpoint()
@@ -266,14 +268,14 @@ async def _download(copy: DatabaseCopy) -> bytes:
 
 
 def run(seed: int, folder: Path) -> Counter[str]:
-    """Run one seed; return what was done, or raise what did not hold."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
     page_size = random.Random(f"{seed}/page size").choice((512, 1024, 4096))
     limits = replace(
         SMALL_LIMITS,
         page_size=page_size,
         catch_up_entries=0,
         catch_up_bytes=0,
-        scrub_pause_s=1e6,  # requests find the damage, not the background check
+        scrub_pause_s=1e6,  # so that requests find the damage before the scrubber
         downgrade_window_s=0.0,
     )
     did: Counter[str] = Counter()
@@ -285,8 +287,9 @@ def run(seed: int, folder: Path) -> Counter[str]:
 
     small: dict[str, Any] = {"MAX_BUFFER_BYTES": 8 << 10, "MAX_CHUNK_BYTES": 8 << 10}
     with (
-        patch.multiple("dqlite_py.sql.result_stream", **small),  # query results wait in a file
-        patch("dqlite_py.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many parts
+        # Query results are spooled to a file.
+        patch.multiple("dqlite_py.sql.result_stream", **small),
+        patch("dqlite_py.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many chunks
     ):
         play(folder, scene, seed=seed, limits=limits, kind=SqlCluster)
     return did

@@ -1,8 +1,8 @@
-"""Disks that vanish, and disks that come back as they were some time ago.
+"""Faults that destroy a member's disk, or restore it from an older copy.
 
-Raft promises nothing when a majority forgets. So a disk is taken only while the others, without the
-members concerned, are a majority that holds all that those have ever acknowledged; then nothing may
-be lost, whoever notices and whoever does not.
+Raft guarantees nothing when a majority loses data. These faults are therefore injected only while
+the other members form a majority that has everything the victims ever acknowledged. No write may
+then be lost, whether or not the fault is detected.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from tests.kit.disk import PowerCut
 from tests.simulation.member import Copy, SimServer
 from tests.simulation.world import World
 
-# To put a copy back takes an operator longer than a leader goes on without a quorum.
+# Restoring a copy takes an operator longer than a leader lasts without a quorum.
 _ABSENCE_S = (4.0, 12.0)
 _SETTLES_WITHIN_S = 20.0
 
 
 def can_forget(world: World, forgetful: Sequence[SimServer]) -> bool:
-    """Whether a majority of the voters has all that ``forgetful`` have, without counting them."""
+    """Return whether the other voters are a majority that has all entries of ``forgetful``."""
     numbers = {member.number for member in forgetful}
     if any(_may_change(member) for member in world.answering()):
         return False
@@ -44,18 +44,18 @@ def can_forget(world: World, forgetful: Sequence[SimServer]) -> bool:
 
 
 def _could_elect(members: Sequence[SimServer]) -> bool:
-    """Whether these members are enough for an election, as one of them sees the voters."""
+    """Return whether these members form a quorum in the configuration of any one of them."""
     numbers = {member.number for member in members}
     states = [member.raw.conf_state for member in members]
     return any(len(numbers & {*state.voters}) > len(state.voters) // 2 for state in states)
 
 
 def _may_change(member: SimServer) -> bool:
-    """Whether a change of members may take effect that has not yet done so here."""
+    """Return whether the member's log may contain an unapplied membership change."""
     log = member.raw.log
     try:
         waiting = log.entries(log.applied + 1, NO_LIMIT)
-    except (LogCompacted, Fatal, PowerCut):  # a disk may have a fault of its own just now
+    except (LogCompacted, Fatal, PowerCut):  # another disk fault may be active
         return True
     return any(entry.kind is not EntryKind.NORMAL for entry in waiting)
 
@@ -71,27 +71,27 @@ def _holds(member: SimServer, index: int, term: int) -> bool:
 
 
 class DiskLosses:
-    """Takes disks away, or puts old ones in."""
+    """Destroys disks, or restores them from older copies."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
         self._rng = rng
 
     async def vanish(self, victim: SimServer) -> None:
-        """Lose a disk: the member is removed, and another joins."""
+        """Destroy a member's disk, so that the member is removed and a new one joins."""
         if victim.answers and not self._world.is_forgetting and can_forget(self._world, [victim]):
             self._world.coverage.hit("disks vanished")
             victim.condemned = True
             await victim.crash()
 
     async def put_back(self, victim: SimServer) -> None:
-        """Copy disks while their members run; later, put the copies back and start on them."""
+        """Copy the disks of running members, and later restart those members from the copies."""
         others = [m for m in self._world.answering() if m is not victim and not m.busy]
         victims = [victim]
         if len(others) >= 4 and self._rng.random() < 0.5:
             victims.append(self._rng.choice(others))
         if _could_elect(victims):
-            return  # with these copies they would, later, without the others
+            return  # the restored members could elect a leader on their own
         for member in victims:
             member.busy = True
         copies = [member.copy_disk() for member in victims]

@@ -1,8 +1,10 @@
-"""Syncs fail on one member, which restarts without a reboot and loses power later.
+"""A scenario in which syncs fail on one member, which restarts and later loses power.
 
-The failed sync is one of the log, of any file of a checkpoint, or of the start that follows. The
-caller of a checkpoint may be cancelled, so that the error reaches no one. Everything that a client
-has seen is compared after each start, after an eviction of the page cache, and after a power cut.
+The failed sync is one of the log, of any file of a checkpoint, or of the following start. The
+process restarts without a reboot. The caller of a checkpoint may be cancelled, so that no task sees
+the error. Everything that a client has seen is compared after each start, after an eviction of the
+page cache, and after a power cut.
+
 ``python -m tests.simulation.failed_syncs FIRST COUNT`` runs that many seeds.
 """
 
@@ -23,11 +25,11 @@ from tests.simulation.checkpoints import run_seeds
 from tests.simulation.churn import Stopped
 
 _CHECKPOINT_FILES = (".undo", ".sqlite", ".sums", ".base", "manifest", "/db/", "")
-_UNCERTAIN_KEY = b"~uncertain"  # sorts behind all other keys
+_UNCERTAIN_KEY = b"~uncertain"  # sorts after all other keys
 
 
 class FailedSyncs(power_cuts.PowerCuts):
-    """The course of one seed."""
+    """One seeded run of the failed-syncs scenario."""
 
     async def _round(self) -> None:
         rng, member = self._rng, self._member
@@ -52,7 +54,7 @@ class FailedSyncs(power_cuts.PowerCuts):
             raise Stopped(self._member.healed_without_need or "acknowledged data is missing")
 
     async def _fail_log(self) -> None:
-        """Fail the sync of a write. It may take effect or not, and nothing else may change."""
+        """Fail the sync of a write. The write may take effect, but nothing else may change."""
         member = self._member
         keys, rows = await self._content()
         member.disk.fault = failing_sync(".seg")
@@ -60,7 +62,8 @@ class FailedSyncs(power_cuts.PowerCuts):
         await self._cluster.wait_for(lambda: member.stopped_by or write.done(), "an outcome")
         write.cancel()
         await asyncio.gather(write, return_exceptions=True)
-        self.did["failed in the log"] += member.stopped_by is not None  # or a new segment took it
+        # Unless it hit a new segment.
+        self.did["failed in the log"] += member.stopped_by is not None
         await self._restart_without_reboot()
         new_keys, _ = await self._content()
         certain = [row for row in keys if row[0] != _UNCERTAIN_KEY]
@@ -100,7 +103,7 @@ class FailedSyncs(power_cuts.PowerCuts):
         await self._expect(expected)
 
     async def _restart_without_reboot(self) -> None:
-        """End the process and start another, at times after starts whose own syncs fail."""
+        """Kill the process and start another, sometimes after starts whose own syncs fail."""
         member, rng = self._member, self._rng
         await member.crash(killed=True)
         for _ in range(rng.choice((0, 0, 1, 3))):
@@ -121,7 +124,7 @@ class FailedSyncs(power_cuts.PowerCuts):
 
 
 def run(seed: int, folder: Path) -> Counter[str]:
-    """Run one seed; return what was done, or raise what did not hold."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
     return power_cuts.run(seed, folder, FailedSyncs)
 
 

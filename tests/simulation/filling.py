@@ -55,7 +55,7 @@ async def column(member: SimReplica, database: str, sql: str) -> list[Any]:
 
 
 class Filling:
-    """One run. ``seen`` counts outcomes, so that a test can tell that the disks did fill."""
+    """One seeded run. ``seen`` counts outcomes, so that a test can verify that the disks filled."""
 
     def __init__(self, cluster: SimCluster, steps: int) -> None:
         self._cluster = cluster
@@ -183,7 +183,7 @@ class Filling:
         else:
             self._present.add(write)
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- final checks -----------------------------------------------------------------------------
     async def _check(self) -> None:
         cluster = self._cluster
         await asyncio.sleep(10)
@@ -198,7 +198,7 @@ class Filling:
             for sql in ("DELETE FROM t", "VACUUM"):
                 response = await run_sql(leader, name, sql)
                 assert not response.HasField("error"), response.error
-                await asyncio.sleep(4)  # for the checkpoint that gives the log's space back
+                await asyncio.sleep(4)  # for the checkpoint that frees the log's space
         deleted = await leader.kv.delete_range(
             rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
         )

@@ -1,9 +1,12 @@
-"""First starts on virtual time, network and disks: ``python -m tests.simulation.founding``.
+"""A scenario for cluster bootstrap on simulated time, network and disks.
 
-One to five servers are started with one list, in any order, and may lose power at any operation on
-the disk, lose the disk itself, or be cut off; others join later. Meanwhile clients write. In the
-end everything is healed, an operator does what the refusals say, and there must be one cluster that
-has every acknowledged write, as long as a majority of it has kept its disks.
+One to five servers start with the same initial member list, in any order. They may lose power at
+any disk operation, lose their disk, or be partitioned, and more servers join later. Clients write
+meanwhile. At the end all faults are healed and an operator follows the advice in the servers'
+errors. There must then be one cluster with every acknowledged write, provided that a majority kept
+its disks.
+
+Run it with ``python -m tests.simulation.bootstrap``.
 """
 
 from __future__ import annotations
@@ -59,13 +62,13 @@ COURSE_S = 25.0
 SETTLED_WITHIN_S = 240.0
 TICK_S = 0.2
 REQUEST_S = 5.0
-RESTART_S = 1.0  # as a service is started again
+RESTART_S = 1.0  # the service manager's restart delay
 OPERATIONS_OF_A_FIRST_START = 45
 _REMOVE = re.compile(r"member remove ([0-9a-f]+)")
 
 
 class Broken(AssertionError):
-    """An invariant does not hold."""
+    """An invariant was violated."""
 
 
 def peer_url_of(name: str) -> str:
@@ -77,7 +80,7 @@ def client_url_of(name: str) -> str:
 
 
 class Server(SimReplica):
-    """One machine with its unit file: it starts again whenever it has ended."""
+    """One machine whose service manager restarts the server whenever it exits."""
 
     cluster: World  # type: ignore[assignment]
 
@@ -86,7 +89,7 @@ class Server(SimReplica):
         self.roster = roster
         self.refusal = ""
         self.origin: ClusterOrigin | None = None
-        self.begun = False  # whether the replica of this life runs
+        self.begun = False  # whether the replica of this process has been started
         self.wanted = False  # whether the machine is on
         self._life: asyncio.Task[None] | None = None
 
@@ -101,7 +104,7 @@ class Server(SimReplica):
         return self.up and self.stopped_by is None
 
     def lives_in(self, cluster_id: int) -> bool:
-        """Tell whether it has run as a member of this cluster, on the disk that it has."""
+        """Return whether the server has run as a member of this cluster on its current disk."""
         held = self.held
         return (
             held is not None
@@ -115,7 +118,7 @@ class Server(SimReplica):
         self._life = asyncio.get_running_loop().create_task(self._run())
 
     async def turn_off(self) -> None:
-        """Lose power."""
+        """Cut the machine's power."""
         self.wanted = False
         if self._life is not None:
             self._life.cancel()
@@ -125,7 +128,7 @@ class Server(SimReplica):
         await self._lose_power()
 
     def change_disk(self) -> None:
-        """Put in a new one; the machine is off."""
+        """Replace the disk by an empty one while the machine is off."""
         self.cluster.count("disks lost")
         self.disk = SimulatedDisk(
             random.Random(f"{self.cluster.seed}/new/{self.name}/{self.lives}")
@@ -136,7 +139,7 @@ class Server(SimReplica):
         if begun and self._tasks:
             await self.crash()
         else:
-            if begun:  # in the middle of its first start on what it has
+            if begun:  # the replica was still starting
                 self._workers.stop()
             self.cluster.network.crash(self.name)
             self.disk.crash()
@@ -207,7 +210,7 @@ class Server(SimReplica):
     async def _found_alone(
         self, datadir: DataDir, network: SimNode, life: random.Random
     ) -> InitialState:
-        """Do as a server does that was told of nobody."""
+        """Start like a server whose initial member list contains only itself."""
         url = peer_url_of(self.name)
         missed = origins.load_missing_member(datadir)
         if missed is None:
@@ -249,7 +252,7 @@ class Server(SimReplica):
         return [*super().services(), promoter.run(), self._publish()]
 
     async def _publish(self) -> None:
-        """Tell the others where clients find this member, as a server does."""
+        """Publish this member's client URLs in the member list, as a real server does."""
         urls = (client_url_of(self.name),)
         while True:
             with suppress(DqliteError):
@@ -264,7 +267,7 @@ class Server(SimReplica):
 
 @dataclass
 class World:
-    """The servers of one seed, and what must hold of them."""
+    """The servers of one seed, their faults, and the invariants that they must satisfy."""
 
     seed: int
     folder: Path
@@ -294,15 +297,15 @@ class World:
     def count(self, what: str) -> None:
         self.reached[what] += 1
 
-    # --- judges ----------------------------------------------------------------------------------
+    # --- checkers ---------------------------------------------------------------------------------
     def founded(self, origin: ClusterOrigin) -> None:
-        """A server begins as a founding member: one id, one founding."""
+        """Check that all founding members of one cluster id agree on its origin."""
         known = self.origins.setdefault(origin.cluster_id, origin)
         if known != origin:
             raise Broken(f"two foundings of {origin.cluster_id:x}: {known} and {origin}")
 
     def view(self, cluster_id: int) -> tuple[Member, ...]:
-        """Return the members as whoever has applied most knows them, or as they were founded."""
+        """Return the most up-to-date member list of a cluster, or else its founding members."""
         views = [
             (one.replica.applied_index, one.replica.members())
             for one in self.servers
@@ -316,7 +319,7 @@ class World:
         return self.origins[cluster_id].members
 
     def has_disk_of(self, member: Member, cluster_id: int) -> bool:
-        """Tell whether a server still is that member, or can become it."""
+        """Return whether some server's disk still belongs to this member, or can become it."""
         mark = self.origins[cluster_id].disk_ids.get(member.id, b"").hex()
         for server in self.servers:
             held = server.held
@@ -328,10 +331,11 @@ class World:
         return False
 
     def may_lose_its_disk(self, server: Server) -> bool:
-        """Whether a majority of every cluster that anybody holds has its disks afterwards.
+        """Return whether every existing cluster keeps a majority of its disks without this one.
 
-        A disk that was lost counts until its member has been removed and has joined anew; learners
-        count as if they were voters, too, because they may become so any moment.
+        A lost disk counts as lost until its member has been removed and has joined again. The
+        majority is also required with learners counted as voters, because they may be promoted at
+        any moment.
         """
         for cluster_id in {int(one.held["cluster_id"], 16) for one in self.servers if one.held}:
             everyone = self.view(cluster_id)
@@ -346,9 +350,9 @@ class World:
                     return False
         return True
 
-    # --- what happens ----------------------------------------------------------------------------
+    # --- faults and workload ----------------------------------------------------------------------
     async def course(self) -> None:
-        """Start everybody, and hurt them."""
+        """Start all servers at random times, and inject faults while clients write."""
         loop, rng = asyncio.get_running_loop(), self.rng
         late = {
             one: rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 15))) for one in self.servers
@@ -361,7 +365,7 @@ class World:
             while loop.time() < end_s:
                 await asyncio.sleep(rng.expovariate(1.0))
                 await self._hurt()
-            await asyncio.sleep(15.0 - min(15.0, loop.time()))  # all have been started then
+            await asyncio.sleep(15.0 - min(15.0, loop.time()))  # until all servers have started
         finally:
             writing.cancel()
             await asyncio.wait([writing])
@@ -400,9 +404,9 @@ class World:
                 self.network.heal()
 
     async def _look_for(self, founder: Server) -> None:
-        """Start a sole founder that lost its disk while nothing keeps the others from dialling it.
+        """Restart a sole founder that lost its disk, while the other members can dial it.
 
-        If something did, its start could not be told from a first one.
+        If they could not, its start would be indistinguishable from a first start.
         """
         self.network.heal()
         while not any(one.serves for one in self.servers):
@@ -430,7 +434,7 @@ class World:
         return False
 
     async def settle(self) -> None:
-        """Heal, obey the refusals, and wait for one cluster of all."""
+        """Heal all faults, follow the advice in refusals, and wait for a single cluster."""
         loop = asyncio.get_running_loop()
         self.network.heal()
         for server in self.servers:
@@ -461,7 +465,7 @@ class World:
         return await self._put(leader)
 
     async def _obey(self) -> None:
-        """Do what the refusals of servers say, as their operator."""
+        """Act as the operator: follow the advice in the servers' refusals to start."""
         leader = next((one for one in self.servers if one.serves and one.replica.is_leader), None)
         for server in self.servers:
             if server.refusal == "removed":
@@ -487,7 +491,7 @@ class World:
 
 
 def run(seed: int, folder: Path) -> Counter[str]:
-    """Run one seed; return what it reached, or raise what it broke."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
 
     async def main() -> Counter[str]:
         world = World(seed, folder)
@@ -512,7 +516,7 @@ def _told(events: list[str]) -> list[str]:
 
 
 def attempt(seed: int) -> tuple[int, Counter[str], str]:
-    """Run one seed in a process of its own."""
+    """Run one seed in a worker process, and return any failure as text."""
     logging.disable()
     with tempfile.TemporaryDirectory(prefix="founding-") as folder:
         try:

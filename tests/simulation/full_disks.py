@@ -35,7 +35,7 @@ _RECOVERS_WITHIN_S = 90.0
 
 
 class ReservingMember(Member):
-    """Has a reserve, and a disk that can fill up."""
+    """A member with a disk reserve and a disk of limited capacity."""
 
     reserve_bytes = 256 * KIB
 
@@ -52,12 +52,12 @@ class ReservingMember(Member):
         )
 
     def hide_free_space(self) -> None:
-        """Report free space whatever happens, as under a quota: no write is refused in advance."""
+        """Always report free space, as under a disk quota, so that admission refuses no write."""
         self.disk.free_bytes = lambda _path: CAPACITY_BYTES  # type: ignore[method-assign]
 
 
 class ReservingCluster(SimCluster):
-    """Made of such members."""
+    """A cluster of members with a disk reserve and limited disks."""
 
     members: list[ReservingMember]  # type: ignore[assignment]
 
@@ -92,7 +92,7 @@ class FullDisks(Checkpoints):
             self.did["checkpoints stuck"] += member.up and member.parts.checkpointer.lacks_space
 
     async def _calm_down(self) -> None:
-        """Give the space back; the members must recover by themselves. Then all lose power."""
+        """Free the space and require that the members recover on their own; then cut all power."""
         cluster = self._cluster
         for member in self._members():
             member.disk.unfill()
@@ -171,7 +171,7 @@ class FullDisks(Checkpoints):
         disk.evict(rng.choice((0.0, 1.0)))
 
     async def _interrupt_member(self, victim: Member) -> None:
-        """Kill a member or cut its power, at once or in an operation, and start it again."""
+        """Kill a member or cut its power, immediately or during an operation, and restart it."""
         rng = self._rng
         if rng.random() < 0.5:
             victim.disk.cut_power_at = victim.disk.changes + rng.randrange(1, 60)
@@ -187,7 +187,7 @@ class FullDisks(Checkpoints):
 
 
 def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
-    """Run one seed; return what was done, or raise what did not hold."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
     rng = random.Random(f"{seed}/limits of full disks")
     limits = replace(
         SMALL_LIMITS,

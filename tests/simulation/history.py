@@ -1,8 +1,8 @@
-"""The store's whole history as the members show it, and what answers must agree with.
+"""The model of the key-value store: its full history, against which responses are checked.
 
-Every write gets a revision of its own, so revisions order all operations. An answer is right if it
-is what the state at its revision gives, and the whole is linearizable if revisions never run
-against real time.
+Every write gets its own revision, so revisions order all operations. A response is correct if it
+matches the state at its revision. The run is linearizable if the order of revisions never
+contradicts real time.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ _ROWS = (
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What one revision did to one key."""
+    """The change that one revision made to one key."""
 
     revision: int
     key: bytes
-    value: bytes | None  # None: deleted
+    value: bytes | None  # None for a deletion
     create_revision: int
     version: int
     lease: int
@@ -54,23 +54,23 @@ def inside(key: bytes, first: bytes, end: bytes) -> bool:
 
 
 class History:
-    """Filled by whichever member applies a revision first; the others must agree."""
+    """All revisions, as recorded by the first member to apply each. The others must agree."""
 
     def __init__(self) -> None:
         self.revision = schema.FIRST_REVISION
         self.changes: list[Change] = []
         self.by_revision: dict[int, list[Change]] = {}
-        self.by_value: dict[bytes, int] = {}  # values of requests, each unique
+        self.by_value: dict[bytes, int] = {}  # each request uses a unique value
         self.applied_s: dict[int, float] = {}
         self.on_change: Callable[[Change, float], None] | None = None
-        self.compact_asked = schema.NEVER_COMPACTED  # the highest anybody has asked for
+        self.compact_asked = schema.NEVER_COMPACTED  # the highest compaction requested so far
         self._revisions: list[int] = []  # of ``changes``
         self._by_key: dict[bytes, list[Change]] = {}
         self._waiting: list[tuple[int, Callable[[], None]]] = []
 
-    # --- what members show -----------------------------------------------------------------------
+    # --- what members apply -----------------------------------------------------------------------
     def shown(self, member: str, first: int, last: int, rows: list[Change], now_s: float) -> None:
-        """A member has applied revisions ``first`` to ``last``."""
+        """Record or verify the revisions ``first`` to ``last``, which a member has applied."""
         for row in rows:
             if row.revision <= self.revision:
                 require(
@@ -88,7 +88,7 @@ class History:
         self._wake()
 
     def _check_whole(self, member: str, first: int, rows: list[Change]) -> None:
-        """A revision above every compaction must be there with all its changes."""
+        """Check that each revision above all compactions is present with all of its changes."""
         present: dict[int, int] = {}
         for row in rows:
             present[row.revision] = present.get(row.revision, 0) + 1
@@ -113,7 +113,7 @@ class History:
             self.on_change(row, now_s)
 
     def _check_against_model(self, row: Change) -> None:
-        """A change must be what etcd would make of it, given all changes before."""
+        """Check that a change has the version and create revision that etcd would give it."""
         before = self._by_key.get(row.key, [])
         live = before[-1] if before and before[-1].value is not None else None
         if row.value is None:
@@ -142,7 +142,7 @@ class History:
 
     @property
     def unsettled(self) -> int:
-        """Checks that wait for a revision nobody has shown."""
+        """The number of checks that wait for a revision that no member has applied."""
         return len(self._waiting)
 
     # --- the model -------------------------------------------------------------------------------
@@ -169,7 +169,7 @@ class History:
     def check_pairs(
         self, what: str, pairs: Iterable[kv_pb2.KeyValue], first: bytes, end: bytes, revision: int
     ) -> None:
-        """``pairs`` were read from an interval at ``revision``."""
+        """Check that ``pairs`` are the contents of a key range at ``revision``."""
         found = [as_change(pair) for pair in pairs]
         expected = self.interval(first, end, revision)
         require(

@@ -1,7 +1,8 @@
-"""Of two servers with a witness one is lost for good, then replaced, again and again.
+"""A scenario that repeatedly destroys and replaces one of two servers that have a witness.
 
-It goes at any moment at which the witness says that it covers what the other one lacks. Then that
-one has to lead, with all that was acknowledged, whatever has happened to the three before.
+A server is destroyed at any moment at which the witness reports that it covers the other one. That
+server must then become leader with every acknowledged write, whatever faults came before.
+
 ``python -m tests.simulation.lost_servers FIRST COUNT`` runs that many seeds.
 """
 
@@ -24,16 +25,16 @@ from tests.kit.sim_scenes import get, put
 from tests.kit.sim_witness import SimWitness, prepare_site
 from tests.simulation.checkpoints import run_seeds
 
-_WITNESS = 1000  # no server gets as far
+_WITNESS = 1000  # higher than any server's number
 _LOSSES = 4
 _CLIENTS = 2
 _SIZES = (10, 400, 2000)
-_COVERS_WITHIN_S = 10.0  # else the other one has missed too much, and nobody is lost
+_COVERS_WITHIN_S = 10.0  # after this, the round destroys no server
 _TRIES = 300
 
 
 class LostServers:
-    """The course of one seed."""
+    """One seeded run of the lost-servers scenario."""
 
     def __init__(self, cluster: SimCluster, witness: SimWitness, rng: random.Random) -> None:
         self._cluster, self._witness, self._rng = cluster, witness, rng
@@ -42,7 +43,7 @@ class LostServers:
         self.did: Counter[str] = Counter()
 
     async def run(self) -> None:
-        """Write all the time; lose servers and replace them."""
+        """Write continuously, while servers are destroyed and replaced."""
         writers = [asyncio.ensure_future(self._write(number)) for number in range(_CLIENTS)]
         for _ in range(_LOSSES):
             for _ in range(self._rng.randrange(4)):
@@ -66,12 +67,12 @@ class LostServers:
             try:
                 async with asyncio.timeout(5.0):
                     await put(leader, key, self._rng.randbytes(self._rng.choice(_SIZES)))
-            except (DqliteError, TimeoutError, AssertionError):  # the last of a stopped worker
+            except (DqliteError, TimeoutError, AssertionError):  # the last from a stopped worker
                 continue
             self._acknowledged.append(key)
 
     async def _disturb(self) -> None:
-        """Take power or connections away for a while, from one of the three or from two."""
+        """Cut the power of one or two members for a while, or the link between two."""
         rng, network = self._rng, self._cluster.network
         all_three: list[SimReplica | SimWitness] = [*self._servers, self._witness]
         some = rng.sample(all_three, 2)
@@ -129,7 +130,7 @@ class LostServers:
 
 
 async def _again(change: Callable[[], Awaitable[Any]]) -> Any:
-    """Ask until it is done, as an operator would."""
+    """Retry a membership change until it succeeds, as an operator would."""
     for _ in range(_TRIES - 1):
         try:
             return await change()
@@ -139,7 +140,7 @@ async def _again(change: Callable[[], Awaitable[Any]]) -> Any:
 
 
 def run(seed: int, folder: Path) -> Counter[str]:
-    """Run one seed; return what was done, or raise what did not hold."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
     rng = random.Random(f"{seed}/lost servers")
 
     async def main() -> Counter[str]:

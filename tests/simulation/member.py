@@ -1,4 +1,4 @@
-"""A member with everything that stands on a replica, watched from outside and easily hurt."""
+"""A simulated server with all services, instrumented for the checkers and for fault injection."""
 
 from __future__ import annotations
 
@@ -57,9 +57,9 @@ async def _answer_to(request: Awaitable[T]) -> T:
 
 
 class SyncedClock(SimClock):
-    """Seconds may be longer or shorter here, but the time of day is kept right.
+    """A clock whose monotonic time may drift, while its wall-clock time stays correct.
 
-    ``error_s`` is added to the time of day while a clock jump is in force.
+    ``error_s`` is added to the wall-clock time while a clock jump is in force.
     """
 
     error_s = 0.0
@@ -73,14 +73,14 @@ class SyncedClock(SimClock):
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A disk as it was at some time, with the damage that nobody had noticed by then."""
+    """A copy of a disk, with the injected damage that it contained at that time."""
 
     disk: SimulatedDisk
     damages: tuple[tuple[str, int, int, bytes], ...]
 
 
 class Gone(Exception):
-    """The member died under the request, or does not answer: the outcome is unknown."""
+    """The member crashed during the request or did not respond, so the outcome is unknown."""
 
 
 class SimServer(SqlReplica):
@@ -96,21 +96,21 @@ class SimServer(SqlReplica):
         self.machine_clock = SyncedClock(loop, drift=self.drift, offset_s=1000.0 * number)
         self.rng = rng
         self.retired = False
-        # Flipped bits: file, offset, mask, and what the file held then; it may have grown since.
+        # Flipped bits: path, offset, mask, and the file's content then, which may have grown since.
         self._damages: list[tuple[str, int, int, bytes]] = []
-        self._refused: BaseException | None = None  # what ended the last life
-        self.expected_to_stop = False  # a fault that the replica must not survive is in force
-        self.busy = False  # the nemesis or the janitor has this member in hand
-        self.condemned = False  # the operator removes it: its disk is gone, or not what it was
-        self._owed = 0  # what it had acknowledged when an older disk was put back
+        self._refused: BaseException | None = None  # the error that stopped the previous process
+        self.expected_to_stop = False  # a fault that must stop the replica is active
+        self.busy = False  # a nemesis or the simulated operator is acting on this member
+        self.condemned = False  # to be removed, because its disk was lost or restored
+        self._owed = 0  # its last log index before an older disk was restored
         self.leases: LeaseService
         self.hub: WatchHub
         self._calls: set[asyncio.Task[Any]] = set()
         self._shown = FIRST_REVISION
 
-    # --- life ------------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
     def prepare_to_join(self, members: tuple[Member, ...]) -> None:
-        """Make this disk that of a member that has been added and has never run."""
+        """Initialize the disk for a member that has been added but has never run."""
         datadir = DataDir.open(self.disk, self.path)
         manifest = joining_manifest(CLUSTER_ID, members)
         self.disk.mkdir(datadir.generation_path(1))
@@ -124,7 +124,7 @@ class SimServer(SqlReplica):
 
     def settings(self) -> ReplicaSettings:
         limits = self.cluster.limits
-        if self.drift > 1:  # sleeping knows no drift: a fast clock ticks more often
+        if self.drift > 1:  # sleeps ignore drift, so shorten the tick instead
             limits = replace(limits, tick_interval_s=limits.tick_interval_s / self.drift)
         return replace(
             super().settings(),
@@ -173,12 +173,12 @@ class SimServer(SqlReplica):
             self.cluster.coverage.hit("pages put back")
 
     async def _live(self, work: Any) -> None:
-        """Run one service; what ends it must have been provoked."""
+        """Run one service, and report a violation if it stops without an injected cause."""
         try:
             await work
         except Exception as raised:
             if not self.up:
-                return  # the crash has taken the threads away from under it
+                return  # the crash has stopped its threads
             error: BaseException = raised
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
@@ -199,7 +199,7 @@ class SimServer(SqlReplica):
         self._damages.append((path, offset, mask, self._held(path, offset)))
 
     def _held(self, path: str, offset: int) -> bytes:
-        """Return what tells whether a file has been written to there since: all of it mostly."""
+        """Return the content that shows whether the damaged part of a file has been rewritten."""
         content = self.disk.files().get(path, b"")
         if path.endswith(".sqlite"):
             return content[offset - offset % 512 :][:512]
@@ -207,7 +207,7 @@ class SimServer(SqlReplica):
 
     @property
     def is_rotten(self) -> bool:
-        """Whether a database file has a flipped bit still."""
+        """Whether a database file still contains a flipped bit."""
         return any(
             held and self._held(path, offset) == held
             for path, offset, _, held in self._damages
@@ -220,22 +220,22 @@ class SimServer(SqlReplica):
         return Copy(self.disk.copy(rng), tuple(self._damages))
 
     def put_back(self, copy: Copy) -> None:
-        """Forget, while this member is down, all that has happened since ``copy`` was made."""
+        """Restore the disk from ``copy`` while this member is down."""
         self._owed = self.log.last_index()
         self.disk, self._damages = copy.disk, list(copy.damages)
         self.cluster.consensus.forgot(self.number)
 
     @property
     def is_forgetful(self) -> bool:
-        """Whether it may lack what it has acknowledged."""
+        """Whether this member may still lack entries that it has acknowledged."""
         if self._owed and self.answers and self.commit_index >= self._owed:
             self._owed = 0
         return self._owed != 0
 
     def _repair(self) -> None:
-        """Restore the damaged files, as the operator would, unless they have been replaced since.
+        """Undo the bit flips, as an operator would, in files that have not been rewritten since.
 
-        One may be damaged a second time before the first is noticed (seed 720051).
+        A file may be damaged a second time before the first damage is noticed (seed 720051).
         """
         while self._damages:
             path, offset, mask, held = self._damages.pop()
@@ -256,11 +256,11 @@ class SimServer(SqlReplica):
     # --- requests --------------------------------------------------------------------------------
     @property
     def answers(self) -> bool:
-        """Whether a client can reach this member at all."""
+        """Whether this member is running, so that a client can send it requests."""
         return self.up and self.stopped_by is None
 
     async def ask(self, request: Awaitable[T]) -> T:
-        """Send a request; raise Gone if the member dies under it or never answers."""
+        """Send a request. Raises MemberGone if the member crashes meanwhile or never responds."""
         task = asyncio.get_running_loop().create_task(_answer_to(request))
         self._calls.add(task)
         task.add_done_callback(self._calls.discard)
@@ -282,7 +282,7 @@ class SimServer(SqlReplica):
         return task.result()
 
     async def ask_for_ever(self, stream: Coroutine[Any, Any, None]) -> None:
-        """Serve a stream that ends only with the member, or by cancellation."""
+        """Run a stream that ends only when the member crashes or the caller is cancelled."""
         task = asyncio.get_running_loop().create_task(stream)
         self._calls.add(task)
         task.add_done_callback(self._calls.discard)
@@ -298,13 +298,13 @@ class SimServer(SqlReplica):
 
     @property
     def deposed(self) -> bool:
-        """Whether it takes itself for the leader while another has been elected since."""
+        """Whether this member considers itself leader although a later leader has been elected."""
         raw = self.raw
         return raw.role is Role.LEADER and self.cluster.consensus.newest_term > raw.term
 
     # --- observation -----------------------------------------------------------------------------
     def _observe(self) -> None:
-        """Put the judges between this member and the rest."""
+        """Wrap this member's components, so that the checkers see what it sends and applies."""
         cluster, parts = self.cluster, self.parts
         transport, leadership = parts.transport, parts.leadership
         check, pass_on = leadership.check_role, transport.send
@@ -359,7 +359,7 @@ class SimServer(SqlReplica):
 
         def recorded(term: int, data: bytes, hosted: Any = None) -> int | None:
             index = propose(term, data, hosted)
-            # A lone voter follows its own clock, even if that is wrong.
+            # A single voter follows its own clock, even if that is wrong.
             if index is not None and sum(not one.is_learner for one in self.catalog.members) > 1:
                 self.cluster.stamps.proposed(term, index, clock.true_s())
             return index
@@ -367,7 +367,7 @@ class SimServer(SqlReplica):
         self.driver.propose = recorded  # type: ignore[method-assign]
 
     def _mangle_messages(self) -> None:
-        """Let some Raft messages arrive twice, and some late: after those sent behind them."""
+        """Duplicate some incoming Raft messages, and delay others so that they are reordered."""
         cluster, rng = (
             self.cluster,
             random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/m"),
@@ -395,7 +395,7 @@ class SimServer(SqlReplica):
         handler.on_message = on_message
 
     def _show(self, revision: int) -> None:
-        """Hand what has become visible here to the common history."""
+        """Pass the revisions that have become visible on this member to the shared history."""
         if revision <= self._shown:
             return
         first, history = self._shown + 1, self.cluster.history
@@ -404,7 +404,7 @@ class SimServer(SqlReplica):
         try:
             rows = self.replica.read_inline(lambda session: rows_between(session, first, revision))
         except (NoLeader, ReadInterrupted, TooManyRequests):
-            # A rollback has the connection, or this was called from inside a query.
+            # A rollback is using the connection, or this was called from inside a query.
             asyncio.get_running_loop().call_later(_SHOW_AGAIN_S, self._show_again, self.lives)
             return
         self._shown = revision
@@ -414,7 +414,7 @@ class SimServer(SqlReplica):
     def _show_again(self, life: int) -> None:
         if not self.up or self.lives != life:
             return
-        with suppress(DiskFailed):  # the replica was told by the same read, and stops (seed 8013)
+        with suppress(DiskFailed):  # the same error also stops the replica (seed 8013)
             self._show(self.machine.revision)
 
 

@@ -1,4 +1,4 @@
-"""Everything that goes wrong."""
+"""The nemesis, which injects crashes, disk faults and network faults."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from tests.simulation.disks import DiskLosses
 from tests.simulation.member import Gone, SimServer
 from tests.simulation.world import World
 
-_STOPS_WITHIN_S = 2.0  # of virtual time, after an error of the disk
+_STOPS_WITHIN_S = 2.0  # of virtual time, after a disk error
 
 
 def _is_checked(path: str) -> bool:
-    """Whether a file has checksums; copies of databases have none."""
+    """Return whether a file is a checksummed original rather than a temporary copy."""
     return not any(f"/{folder}/" in path for folder in ("staging", "export", "healing", "damaged"))
 
 
 class Nemesis:
-    """Hurts one member, or one link, at a time; several may run side by side."""
+    """Injects one fault at a time into a member or a link. Several may run concurrently."""
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
@@ -52,7 +52,7 @@ class Nemesis:
             (disks.put_back, 2),
         ]
         self._actions, weights = zip(*actions, strict=True)
-        # Each seed has likings of its own, so that some combinations become frequent.
+        # Each seed weights the faults differently, so that rare combinations become frequent.
         self._weights = [weight * self.rng.choice((0, 1, 1, 1, 5)) for weight in weights]
 
     async def run(self) -> None:
@@ -80,7 +80,7 @@ class Nemesis:
     def _others(self, victim: SimServer) -> list[SimServer]:
         return [m for m in self.world.members if m is not victim]
 
-    # --- death -----------------------------------------------------------------------------------
+    # --- crashes ----------------------------------------------------------------------------------
     async def _restart(self, victim: SimServer, after_s: float) -> None:
         if victim.up:
             await victim.crash()
@@ -92,11 +92,11 @@ class Nemesis:
         await self._restart(victim, self.rng.uniform(0.1, 4.0))
 
     async def die_long(self, victim: SimServer) -> None:
-        """Be away for so long that only a snapshot helps."""
+        """Keep a member down for long enough that it needs a snapshot."""
         await self._restart(victim, self.rng.uniform(8.0, 20.0))
 
     async def black_out(self, victim: SimServer) -> None:
-        """All lose power in the same instant."""
+        """Cut the power of all members at the same instant."""
         down = [m for m in self.world.members if m.up and (m is victim or not m.busy)]
         for member in down:
             member.busy = True
@@ -111,9 +111,9 @@ class Nemesis:
     async def _until_stopped(
         self, victim: SimServer, limit_s: float, failed: Callable[[], bool] | None = None
     ) -> bool:
-        """Wait for the replica to end over a fault in force; whether it did.
+        """Wait for the active fault to stop the replica, and return whether it did.
 
-        Once the fault has shown itself, which ``failed`` tells, it gets some time more.
+        If ``failed`` returns True, the fault has occurred, and the wait is extended briefly.
         """
         victim.expected_to_stop = True
         for patience_s in (limit_s, _STOPS_WITHIN_S):
@@ -126,7 +126,7 @@ class Nemesis:
         return victim.stopped_by is not None
 
     async def cut_power(self, victim: SimServer) -> None:
-        """Cut the power before some operation of the disk, whichever it is."""
+        """Cut the power before a random disk operation."""
         victim.disk.cut_power_at = victim.disk.changes + self.rng.randrange(1, 400)
         if await self._until_stopped(victim, 10.0):
             self.world.coverage.hit("power cuts mid-write")
@@ -163,7 +163,7 @@ class Nemesis:
     async def _fail_disk(
         self, victim: SimServer, code: int, operations: tuple[str, ...], where: str, name: str
     ) -> None:
-        """Let operations fail until the replica has stopped over it."""
+        """Fail disk operations, and require that the replica stops."""
         left = self.rng.randrange(0, 20)
         has_failed = False
 
@@ -186,7 +186,7 @@ class Nemesis:
         victim.expected_to_stop = False
 
     async def fill_disk(self, victim: SimServer) -> None:
-        """Let writes lack space for a while; the member must not stop over it."""
+        """Fail writes with ENOSPC for a while. The member must keep running."""
         left = self.rng.randrange(0, 20)
 
         def fault(operation: str, _path: str) -> OSError | None:
@@ -225,7 +225,7 @@ class Nemesis:
             await self._fail_disk(victim, errno.EIO, ("pread",), where, "read errors")
 
     async def _fail_start(self, victim: SimServer, where: str) -> None:
-        """Let a read fail while the replica comes up; it must refuse."""
+        """Fail a read while the replica starts, which must prevent the start."""
         await victim.crash()
         await asyncio.sleep(self.rng.uniform(0.1, 1.0))
         left = self.rng.randrange(0, 6)
@@ -251,11 +251,11 @@ class Nemesis:
         await self._restart(victim, 0.1)
 
     async def flip_bit(self, victim: SimServer) -> None:
-        """Damage a file of a member that is down; it refuses, or comes back as it was."""
+        """Damage a file of a stopped member, which must refuse to start or recover its data."""
         await victim.crash()
         await asyncio.sleep(self.rng.uniform(0.1, 1.0))
         if victim.up:
-            return  # somebody else has started it meanwhile
+            return  # another task has restarted it meanwhile
         files = victim.disk.files()
         paths = [n for n, data in files.items() if data and _is_checked(n)]
         if self._is_last(victim):
@@ -268,11 +268,11 @@ class Nemesis:
         await self._restart(victim, 0.1)
 
     def _is_last(self, victim: SimServer) -> bool:
-        """Whether others may lack a whole copy of what this member has."""
+        """Return whether this member may have the only intact copy of a database."""
         return any(other.is_rotten for other in self._others(victim))
 
     async def rot_page(self, victim: SimServer) -> None:
-        """Change a bit in a database while its member runs; whoever reads the page notices."""
+        """Flip a bit in a running member's database file. Any read of the page must detect it."""
         files = victim.disk.files()
         paths = [path for path, data in files.items() if path.endswith(".sqlite") and data]
         paths = [path for path in paths if _is_checked(path)]

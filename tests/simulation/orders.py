@@ -1,4 +1,4 @@
-"""What one process of many is asked to run."""
+"""The unit of work that the simulator's command line gives to a worker process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.world import World
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """One seed to run."""
+    """The parameters for running one seed."""
 
     seed: int
     virtual_seconds: float

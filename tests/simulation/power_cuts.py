@@ -1,8 +1,9 @@
-"""One member loses power again and again, with little between: each start rests on the cut before.
+"""A scenario in which one member loses power repeatedly, so each start builds on the last cut.
 
-A checkpoint ends at any operation on any kind of file, at times after one that was given up, and so
-does the start behind it. Whatever was acknowledged is compared, row by row, after each start. Pages
-are logged as deltas, and nobody has another file (rule 25).
+A checkpoint is interrupted at any operation on any kind of file, sometimes after a cancelled one,
+and so is the following start. All acknowledged data is compared, row by row, after each start.
+Pages are logged as deltas, and no other member could repair a file (invariant "exact delta base").
+
 ``python -m tests.simulation.power_cuts FIRST COUNT`` runs that many seeds.
 """
 
@@ -31,7 +32,7 @@ from tests.simulation.sizes import KIB
 _ROUNDS = 20
 _NAME = "app"
 Point = tuple[str, str, int]
-# What a checkpoint is doing, to which kind of file, and how often it has done that before.
+# Points in a checkpoint: an operation, a kind of file, and a bound on the occurrence to pick.
 _EARLY = (
     ("pwrite", ".undo", 2),
     ("fdatasync", ".undo", 3),
@@ -48,8 +49,8 @@ _LATE = (
     ("truncate", ".undo", 3),
 )
 ANY = (*_EARLY, *_LATE, ("", "", 40))
-_STARTS_MAX = 4  # one after the other that are cut short
-# Far more pages than one change has: what is saved anew must differ from what was saved before.
+_STARTS_MAX = 4  # consecutive starts that are interrupted
+# Far more pages than one change touches, so that each undo file differs from the previous one.
 _KEYS = 80
 _FILL = (
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 80) "
@@ -64,7 +65,7 @@ _CHANGES = (
 
 
 class PowerCuts:
-    """The course of one seed."""
+    """One seeded run of the power-cuts scenario."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self._cluster = cluster
@@ -75,7 +76,7 @@ class PowerCuts:
         self.did: Counter[str] = Counter()
 
     async def run(self) -> None:
-        """Change something, checkpoint, lose power, start, and compare; many times."""
+        """Repeatedly change data, checkpoint, lose power, restart and compare."""
         member, rng = self._member, self._rng
         await self._ready()
         await member.replica.databases.create(_NAME)
@@ -92,7 +93,7 @@ class PowerCuts:
         if rng.random() < 0.5:
             await self._member.replica.checkpoint()
             await self._change()
-        # What the first leaves is needed, and the second comes while that is saved or changed.
+        # The second cut hits while the undo pages that the first made necessary are rewritten.
         await rng.choice((self._cut, self._cut, self._give_up))(self._mostly(_LATE))
         await self._change()
         await self._cut(self._mostly(_EARLY))
@@ -111,7 +112,7 @@ class PowerCuts:
             await self._cluster.wait_for(member.parts.leadership.can_log_deltas, "deltas")
 
     async def _change(self) -> None:
-        """Put a few keys and change a few rows; most of them were there before."""
+        """Put a few keys and change a few rows, most of which already exist."""
         rng = self._rng
         for _ in range(rng.randrange(1, 5)):
             size = rng.choice((9, 300, 300, 900))
@@ -135,7 +136,7 @@ class PowerCuts:
         return keys, rows
 
     def _at_one_of(self, points: Sequence[Point], then: Callable[[], None]) -> None:
-        """Have ``then`` called right before the disk changes something."""
+        """Schedule ``then`` to run right before a disk operation chosen from ``points``."""
         operation, kind, times = self._rng.choice(points)
         left = self._rng.randrange(1, times)
 
@@ -165,7 +166,7 @@ class PowerCuts:
         self._member.disk.cut_power_at = self._member.disk.changes
 
     async def _cut(self, points: Sequence[Point]) -> None:
-        """Lose power in a checkpoint, or right behind it; miss nothing after the next start."""
+        """Cut the power during or right after a checkpoint, then restart and check the data."""
         disk, expected = self._member.disk, await self._content()
         self._at_one_of(points, self._lose_power)
         with suppress(PowerCut, Fatal):
@@ -189,7 +190,7 @@ class PowerCuts:
             else:
                 await asyncio.sleep(
                     rng.choice((0.1, 1.0))
-                )  # the kit ends nothing that has not begun
+                )  # the test kit cannot stop tasks that have not started
                 await member.crash()
         await member.start()
         self.did["pages put back"] += any(
@@ -199,14 +200,12 @@ class PowerCuts:
 
 
 def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter[str]:
-    """Run one seed; return what was done, or raise what did not hold."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
     rng = random.Random(f"{seed}/limits of power cuts")
     limits = replace(
         SMALL_LIMITS,
         wal_soft_limit_bytes=1 << 21,
-        checkpoint_interval_entries=rng.choice(
-            (20, 10_000, 10_000)
-        ),  # else only where the scene wants it
+        checkpoint_interval_entries=rng.choice((20, 10_000, 10_000)),  # mostly only on request
         catch_up_entries=rng.choice((0, 20)),
         multi_part_threshold_bytes=rng.choice((6 * KIB, 48 << 20)),
         page_size=rng.choice((512, 1024, 4096)),

@@ -1,7 +1,9 @@
-"""Old copies of disks are put back on any members, also on most or all of them, again and again.
+"""A scenario that repeatedly restores older disk copies on any members, even on all of them.
 
-What a majority forgets is gone. But who is left agrees on one history and goes on with it, whoever
-comes back with whatever. ``python -m tests.simulation.relapses FIRST COUNT`` runs that many seeds.
+Writes that a majority forgets are lost. The remaining members must still agree on one history and
+continue with it, whichever member returns with whatever data.
+
+``python -m tests.simulation.restored_disks FIRST COUNT`` runs that many seeds.
 """
 
 from __future__ import annotations
@@ -25,17 +27,17 @@ from tests.simulation.sizes import limits_of
 
 KEY = b"k"
 ROUNDS = 3
-_ABSENCE_S = 5.0  # longer than a leader goes on without a quorum
+_ABSENCE_S = 5.0  # longer than a leader lasts without a quorum
 _MENDED_WITHIN_S = 120.0
 _RESTARTED_AFTER_S = 10.0
 
 
 class Broken(AssertionError):
-    """Something does not hold."""
+    """An invariant was violated."""
 
 
 class Member(SimReplica):
-    """Its threads may be gone a moment before its tasks."""
+    """A member that tolerates its threads stopping shortly before its tasks in a crash."""
 
     async def _live(self, work: Awaitable[None]) -> None:
         try:
@@ -46,26 +48,26 @@ class Member(SimReplica):
 
 
 class Cluster(SimCluster):
-    """Made of such members."""
+    """A cluster of ``CrashTolerantMember`` members."""
 
     def make_member(self, number: int) -> SimReplica:
         return Member(self, number)
 
 
 class Relapses:
-    """The writes, the relapses and the operator of one seed."""
+    """The writes, the disk restores and the operator's actions of one seed."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
         self._rng = random.Random(f"{seed}/relapses")
         self._loop = asyncio.get_running_loop()
         self._copies: dict[int, SimulatedDisk] = {}
-        self._era = 0  # grows with each relapse: what came before it may be lost
+        self._era = 0  # incremented by each restore, which may lose earlier writes
         self._newest = (0, 0)  # era and number of the last acknowledged write
         self.did: Counter[str] = Counter()
 
     async def run(self) -> None:
-        """Let disks relapse some times; all members agree in the end."""
+        """Restore disks several times, and check that all members are identical at the end."""
         for _ in range(ROUNDS):
             await self._write_and_copy()
             await self._relapse()
@@ -87,7 +89,7 @@ class Relapses:
         return False
 
     async def _read(self, member: SimReplica) -> None:
-        """Read what is newest through any member; whatever it says must hold."""
+        """Read the key through a member, and check that a successful read is not stale."""
         floor = self._newest
         with suppress(DqliteError, TimeoutError):
             async with asyncio.timeout(3.0):
@@ -98,7 +100,7 @@ class Relapses:
                     raise Broken(f"{member.name} reads {found!r} after {floor} was acknowledged")
 
     async def _write_and_copy(self) -> None:
-        """Write, with some members away at times, and copy each disk at some instant."""
+        """Write, with some members down at times, and copy each disk at a random moment."""
         rng = self._rng
         for member in self._cluster.members:
             if rng.random() < 0.3 and self._can_spare_one():
@@ -114,9 +116,9 @@ class Relapses:
         up = sum(member.up for member in self._cluster.members)
         return up - 1 > len(self._cluster.members) // 2
 
-    # --- relapses --------------------------------------------------------------------------------
+    # --- disk restores ----------------------------------------------------------------------------
     async def _relapse(self) -> None:
-        """Stop some or all members, exchange some of their disks, and start them in any order."""
+        """Stop some or all members, restore some of their disks, and start them in random order."""
         rng, members = self._rng, self._cluster.members
         stopped = members if rng.random() < 0.5 else rng.sample(members, rng.randint(1, 2))
         for member in stopped:
@@ -135,7 +137,7 @@ class Relapses:
                 await member.start()
 
     async def _mend(self) -> None:
-        """Be the operator until all that are left have served a new write."""
+        """Act as the operator until all remaining members have served a new write."""
         deadline_s = self._loop.time() + _MENDED_WITHIN_S
         while not await self._goes_on():
             if self._loop.time() > deadline_s:
@@ -146,7 +148,7 @@ class Relapses:
             await self._read(self._rng.choice(self._members()))
 
     async def _goes_on(self) -> bool:
-        """Whether writes succeed and nobody ends for a while; reads by all members meanwhile."""
+        """Return whether writes succeed and no member stops for a while, reading meanwhile."""
         for _ in range(20):
             wrote = await self._write()
             for member in self._members():
@@ -160,7 +162,7 @@ class Relapses:
         return list(self._cluster.members)
 
     async def _see_to(self, member: SimReplica) -> None:
-        """Do as the last line of a member says; where nobody is left to remove it, start again."""
+        """Remove a stopped member as its error advises, or restart it if there is no leader."""
         if not isinstance(member.stopped_by, DataOutOfStep):
             raise Broken(f"{member.name} has ended") from member.stopped_by
         leader = self._cluster.leader
@@ -179,7 +181,7 @@ class Relapses:
 
 
 def run(seed: int, folder: Path) -> Counter[str]:
-    """Run one seed; return what was done, or raise what did not hold."""
+    """Run one seed and return its event counts. Raises if an invariant is violated."""
 
     async def main() -> Counter[str]:
         size = random.Random(seed).choice((3, 3, 5))

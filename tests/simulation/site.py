@@ -1,4 +1,4 @@
-"""Two servers and a witness, under all that goes wrong with any cluster."""
+"""The simulated cluster of two servers and a witness, with additional faults for the witness."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.kit.loop import quick_jobs
 from tests.kit.sim_witness import SimWitness, prepare_site
 from tests.simulation.world import World
 
-_NUMBER = 1000  # no server gets as far
+_NUMBER = 1000  # higher than any server's number
 _FORGOTTEN = "a server lacks more than this witness keeps"
 
 
 class WatchedWitness(SimWitness):
-    """A witness whose messages are judged as a server's are."""
+    """A witness whose messages and entries are checked like a server's."""
 
     cluster: Site
 
@@ -62,7 +62,7 @@ class WatchedWitness(SimWitness):
 
 
 class Site(World):
-    """Servers come and go; the witness stays."""
+    """A cluster whose servers are added and removed while its one witness stays."""
 
     sizes = (2,)
 
@@ -99,7 +99,7 @@ class Site(World):
         await self.witness.start()
 
     async def _cut_power(self) -> None:
-        """Before some operation of the disk, whichever it is."""
+        """Cut the witness's power before a random disk operation."""
         disk = self.witness.disk
         disk.cut_power_at = disk.changes + self._rng.randrange(1, 200)
         await asyncio.sleep(self._rng.uniform(0.5, 5.0))

@@ -1,4 +1,4 @@
-"""The limits of one seed's cluster: rare paths are common where everything is small or singly."""
+"""Randomized replica limits. Tiny limits make rarely used code paths common."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from tests.kit.sim_cluster import SMALL_LIMITS
 
 KIB: Final = 1 << 10
-# The log is cut right behind every checkpoint, and the core hands committed entries over singly.
+# The log is trimmed fully after every checkpoint, and entries are applied one at a time.
 TIGHT_LIMITS: Final = replace(
     SMALL_LIMITS,
     catch_up_entries=0,
@@ -40,7 +40,7 @@ _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
     "max_inline_job_bytes": (0, 256 * KIB),
     "max_inline_log_write_bytes": (0, 16 * KIB),
     "snapshot_chunk_bytes": (1 * KIB, 16 * KIB, 1 << 20),
-    # Transactions in parts: all of more than one page, some, none.
+    # Multi-part transactions: for all with more than one page, for some, or for none.
     "multi_part_threshold_bytes": (0, 6 * KIB, 48 << 20),
     "max_part_frames_bytes": (1, 4 * KIB),
     "max_message_bytes": (1, 6 * KIB, 1 << 20),
@@ -51,7 +51,7 @@ _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
 
 
 def limits_of(seed: int) -> ReplicaLimits:
-    """Return the usual small limits, or others that the seed draws."""
+    """Return the limits for a seed: the usual small ones, or a random combination."""
     rng = random.Random(f"{seed}/limits")
     if rng.random() < 0.4:
         return SMALL_LIMITS

@@ -1,8 +1,8 @@
-"""Everything that copies databases must finish while the catalogue changes without a pause.
+"""A scenario in which every kind of database copy must finish while the catalog keeps changing.
 
 Clients create, write and drop databases, change quotas, and add and remove learners. Meanwhile a
 member returns, a new one joins, clients take copies, a damaged file is repaired and the leader is
-cut off. Each of these steps has a deadline in virtual time. Each result that a client gets is
+partitioned. Each of these steps has a deadline in virtual time. Each result that a client gets is
 compared with what that client knows about its own database.
 
 ``python -m tests.simulation.starvation FIRST COUNT`` runs that many seeds.
@@ -34,7 +34,7 @@ KEPT = ("kept-a", "kept-b", "kept-c")  # databases that are never dropped, and s
 COPY_S = 0.1  # for each of them: several creates and drops happen during one copy
 COMMIT_S = 0.01  # for each write of the log: writes are usually in flight
 DEADLINE_S = 40.0
-REQUEST_S = 3.0  # after which a client gives up: its member may have crashed
+REQUEST_S = 3.0  # the clients' timeout, since their member may have crashed
 PARTITION_S = 7.0
 SNAPSHOTS_MAX = 1  # for a member that returns or joins under one leader
 MAKE, INSERT = "CREATE TABLE IF NOT EXISTS t(a)", "INSERT INTO t VALUES (1)"
@@ -110,7 +110,7 @@ class CatalogChurn:
             await asyncio.sleep(self._pause_s + 0.001)
 
     async def _use_database(self, client: str, number: int) -> None:
-        """Take one database through its life; an unknown outcome abandons the database."""
+        """Create, write and drop one database. An unknown outcome abandons the database."""
         name = f"{client}{number}"
         create = partial(self._expect, name, "create")
         drop = partial(self._expect, name, "drop")
@@ -168,7 +168,7 @@ class CatalogChurn:
 
     async def _returning_member(self) -> None:
         member = self._away = self._follower()
-        await asyncio.sleep(1.0)  # requests that it is serving end
+        await asyncio.sleep(1.0)  # let its current requests finish
         await member.crash()
         leader = leader_of(self._cluster)
         last_index = leader.last_index
@@ -220,7 +220,7 @@ STEPS = ("returning_member", "joining_member", "client_copies", "damaged_file", 
 
 
 def run(seed: int, folder: Path, steps: tuple[str, ...] = STEPS) -> Counter[str]:
-    """Run one seed on three members; return what was done, or raise what did not hold."""
+    """Run one seed on three members and return its event counts. Raises on a violation."""
 
     async def main() -> Counter[str]:
         cluster = SimCluster(seed, folder, 3, LIMITS)

@@ -1,4 +1,4 @@
-"""Clients that hold leases for a while: a lease never ends early, and it does end."""
+"""Clients that hold leases, and check that a lease never expires early but does expire."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class Tenancy:
     lease: int
     key: bytes
     ttl_s: int
-    renewed_s: float  # when the last renewal that succeeded was asked for
-    given_up: bool = False  # a revoke was asked for
+    renewed_s: float  # when the last successful renewal was sent
+    given_up: bool = False  # a revocation was requested
 
     @property
     def earliest_end_s(self) -> float:
@@ -89,7 +89,7 @@ class Tenants:
         try:
             answer = await member.ask(member.leases.keep_alive(request))
         except (Gone, OutcomeUnknown):
-            return True  # it may have been renewed; that is no promise
+            return True  # the lease may have been renewed, but that is not guaranteed
         if answer.TTL == 0:
             self._may_end(tenancy, loop.time())
             return False
@@ -97,7 +97,7 @@ class Tenants:
         return True
 
     def _changed(self, change: Change, now_s: float) -> None:
-        """The history grew; a deletion of a lease's key is the lease's end."""
+        """Observe a change in the history. The deletion of a lease's key marks the lease's end."""
         tenancy = self._by_key.get(change.key)
         if tenancy is not None and change.value is None:
             self._world.coverage.hit("lease expiries", not tenancy.given_up)
@@ -111,6 +111,6 @@ class Tenants:
         )
 
     def all_gone(self) -> bool:
-        """Whether no lease's key is left."""
+        """Return whether the keys of all leases have been deleted."""
         history = self._world.history
         return not any(history.at(key, history.revision) for key in self._by_key)

@@ -10,7 +10,7 @@ from tests.simulation.checkpoints import run
 
 
 @pytest.mark.parametrize("seed", [4])
-def test_each_start_finds_what_deltas_rest_on(tmp_path: Path, seed: int) -> None:
+def test_each_start_recovers_the_base_pages_of_deltas(tmp_path: Path, seed: int) -> None:
     did = run(seed, tmp_path, 10.0)
     assert did["given up"]
     assert did["pages put back"]
@@ -18,5 +18,7 @@ def test_each_start_finds_what_deltas_rest_on(tmp_path: Path, seed: int) -> None
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 140))
-def test_each_start_finds_what_deltas_rest_on_for_long(tmp_path: Path, seed: int) -> None:
+def test_each_start_recovers_the_base_pages_of_deltas_in_long_runs(
+    tmp_path: Path, seed: int
+) -> None:
     assert run(seed, tmp_path)["given up"]

@@ -1,4 +1,4 @@
-"""A few seeds of databases that come and go; ``python -m tests.simulation.churn`` runs more."""
+"""A few seeds of database churn; ``python -m tests.simulation.churn`` runs more."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.simulation.churn import run
 
 
 @pytest.mark.parametrize("seed", [5, 8])
-def test_databases_come_and_go_under_power_cuts(tmp_path: Path, seed: int) -> None:
+def test_databases_are_created_and_dropped_under_power_cuts(tmp_path: Path, seed: int) -> None:
     did = run(seed, tmp_path, 10.0)
     assert did["create"]
     assert did["drop"]
@@ -18,5 +18,5 @@ def test_databases_come_and_go_under_power_cuts(tmp_path: Path, seed: int) -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 130))
-def test_databases_come_and_go_for_long(tmp_path: Path, seed: int) -> None:
+def test_databases_are_created_and_dropped_in_long_runs(tmp_path: Path, seed: int) -> None:
     assert run(seed, tmp_path)["write"]

@@ -1,4 +1,4 @@
-"""A few seeds of first starts; ``python -m tests.simulation.founding`` runs more."""
+"""A few seeds of cluster bootstrap; ``python -m tests.simulation.bootstrap`` runs more."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.simulation.founding import run
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
-def test_first_starts_under_faults_end_in_one_cluster_with_all_writes(
+def test_a_bootstrap_under_faults_ends_in_one_cluster_with_all_writes(
     tmp_path: Path, seed: int
 ) -> None:
     assert run(seed, tmp_path)["writes"]
@@ -18,5 +18,5 @@ def test_first_starts_under_faults_end_in_one_cluster_with_all_writes(
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 200))
-def test_first_starts_under_faults_for_long(tmp_path: Path, seed: int) -> None:
+def test_bootstraps_under_faults_with_many_seeds(tmp_path: Path, seed: int) -> None:
     run(seed, tmp_path)

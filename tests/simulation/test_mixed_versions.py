@@ -26,7 +26,7 @@ ROUNDS = 12
 
 
 class VersionedReplica(SimReplica):
-    """A member whose program is exchanged between two starts."""
+    """A member whose release and address can be changed between two starts."""
 
     versions = RELEASED
     moves = 0
@@ -46,7 +46,7 @@ class VersionedReplica(SimReplica):
         )
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        # The released version says nothing of its own accord, wherever it is.
+        # The released version never publishes its address.
         publishing = [self._publish()] if self.versions == SUPPORTED_VERSIONS else []
         return [*super().services(), *publishing]
 
@@ -59,7 +59,7 @@ class VersionedReplica(SimReplica):
 
 
 class MixedCluster(SimCluster):
-    """Three members, all of the released version at first."""
+    """Three members that all start with the released version."""
 
     members: list[VersionedReplica]  # type: ignore[assignment]
 
@@ -68,13 +68,13 @@ class MixedCluster(SimCluster):
 
     async def exchange(self, member: VersionedReplica, versions: VersionRange) -> None:
         """Kill a member and start another version on its data."""
-        await asyncio.sleep(0.1)  # the kit can not end what has not quite begun
+        await asyncio.sleep(0.1)  # the test kit cannot stop tasks that have not started
         await member.crash()
         member.versions = versions
         await member.start()
 
     def listed(self) -> dict[int, str]:
-        """Return where the newest member list has each member."""
+        """Return each member's peer URL in the most up-to-date member list."""
         newest = max((m for m in self.members if m.up), key=lambda m: m.replica.applied_index)
         return {one.id: one.peer_urls[0] for one in newest.replica.members()}
 
@@ -99,7 +99,7 @@ def in_cluster(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_all_members_must_speak_is_known_once_the_last_is_upgraded(
+def test_the_common_protocol_version_rises_when_the_last_member_is_upgraded(
     seed: int, tmp_path: Path
 ) -> None:
     async def main(cluster: MixedCluster) -> None:
@@ -149,10 +149,10 @@ def test_a_member_that_never_connected_counts_as_of_the_oldest_version(tmp_path:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_members_that_move_and_change_versions_at_will_stay_one_cluster(
+def test_members_that_move_and_change_versions_at_random_stay_one_cluster(
     seed: int, tmp_path: Path
 ) -> None:
-    """One is away at a time. A member of the released version can only stay where it is listed."""
+    """One member is down at a time. A member of the released version cannot move."""
 
     async def main(cluster: MixedCluster) -> None:
         rng = random.Random(seed)
@@ -160,7 +160,7 @@ def test_members_that_move_and_change_versions_at_will_stay_one_cluster(
             member = rng.choice(cluster.members)
             versions = rng.choice((RELEASED, SUPPORTED_VERSIONS, SUPPORTED_VERSIONS))
             await asyncio.sleep(1)
-            # One that does not know yet where the others have moved must be told if it moves too.
+            # A member that lacks the others' new addresses cannot find them if it moves too.
             knows_all = len({one.replica.applied_index for one in cluster.members}) == 1
             if versions == SUPPORTED_VERSIONS and knows_all:
                 member.moves += rng.randrange(2)
@@ -170,8 +170,8 @@ def test_members_that_move_and_change_versions_at_will_stay_one_cluster(
                 lambda member=member: cluster.listed()[member.number] == f"http://{member.address}",
                 f"round {number}: {member.name} is listed at {member.address}",
             )
-        # One of the released version that is behind can answer no leader that has moved since. If
-        # both others have, it must be upgraded first.
+        # A lagging member of the released version cannot respond to a leader that has moved. If
+        # both other members have moved, it must be upgraded first.
         for member in cluster.members:
             if member.versions == RELEASED:
                 await cluster.exchange(member, SUPPORTED_VERSIONS)
@@ -206,7 +206,7 @@ def test_members_that_moved_find_each_other_through_one_that_stayed(
     in_cluster(seed, tmp_path, main)
 
 
-def test_a_released_member_that_is_behind_gets_a_leader_that_it_can_answer(tmp_path: Path) -> None:
+def test_a_lagging_released_member_gets_a_leader_that_it_can_reach(tmp_path: Path) -> None:
     async def main(cluster: MixedCluster) -> None:
         first, second, third = cluster.members
         for member in (first, third):
@@ -226,7 +226,7 @@ def test_a_released_member_that_is_behind_gets_a_leader_that_it_can_answer(tmp_p
     in_cluster(1, tmp_path, main)
 
 
-def test_a_member_removed_while_it_was_off_is_told_by_whoever_knows_how(tmp_path: Path) -> None:
+def test_a_member_removed_while_down_learns_of_it_from_an_upgraded_peer(tmp_path: Path) -> None:
     async def main(cluster: MixedCluster) -> None:
         first, second, third = cluster.members
         await cluster.exchange(third, SUPPORTED_VERSIONS)

@@ -9,11 +9,11 @@ import pytest
 from tests.simulation.power_cuts import run
 
 
-def test_nothing_acknowledged_is_missed_after_power_cuts_in_a_row(tmp_path: Path) -> None:
+def test_no_acknowledged_write_is_lost_after_consecutive_power_cuts(tmp_path: Path) -> None:
     assert run(5, tmp_path)["pages put back"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 160))
-def test_nothing_acknowledged_is_missed_after_many_power_cuts(tmp_path: Path, seed: int) -> None:
+def test_no_acknowledged_write_is_lost_after_many_power_cuts(tmp_path: Path, seed: int) -> None:
     assert run(seed, tmp_path)["cut at the start"]

@@ -1,4 +1,4 @@
-"""A few seeds of disks that go back; ``python -m tests.simulation.relapses`` runs more."""
+"""A few seeds of restored disks; ``python -m tests.simulation.restored_disks`` runs more."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.simulation import relapses
 
 
 @pytest.mark.parametrize("seed", [3, 4])
-def test_who_is_left_goes_on_with_one_history(tmp_path: Path, seed: int) -> None:
+def test_the_remaining_members_continue_with_one_history(tmp_path: Path, seed: int) -> None:
     did = relapses.run(seed, tmp_path)
     print(f"seed {seed}: {dict(did)}")
     assert did["old disks put back"]
@@ -19,5 +19,7 @@ def test_who_is_left_goes_on_with_one_history(tmp_path: Path, seed: int) -> None
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1000, 1040))
-def test_who_is_left_goes_on_with_one_history_for_long(tmp_path: Path, seed: int) -> None:
+def test_the_remaining_members_continue_with_one_history_with_many_seeds(
+    tmp_path: Path, seed: int
+) -> None:
     print(f"seed {seed}: {dict(relapses.run(seed, tmp_path))}")

@@ -1,4 +1,4 @@
-"""Rights change at random while operations run; a model says which must end and what is audited."""
+"""Permissions change at random during operations; a model predicts revocations and audit logs."""
 
 from __future__ import annotations
 

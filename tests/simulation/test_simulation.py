@@ -1,4 +1,4 @@
-"""A few seeds of the whole simulation; ``python -m tests.simulation`` runs as many as wanted."""
+"""A few seeds of the full simulator; ``python -m tests.simulation`` runs any number."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def test_no_invariant_breaks(tmp_path: Path, seed: int) -> None:
     run(seed, tmp_path / "run", 20.0, 500)
 
 
-def test_one_seed_is_one_run(tmp_path: Path) -> None:
+def test_a_seed_reproduces_the_same_run(tmp_path: Path) -> None:
     assert run(7, tmp_path / "a", 8.0, 200) == run(7, tmp_path / "b", 8.0, 200)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(200, 220))
-def test_no_invariant_breaks_for_long(tmp_path: Path, seed: int) -> None:
+def test_no_invariant_breaks_in_long_runs(tmp_path: Path, seed: int) -> None:
     run(seed, tmp_path / "run", 60.0, 2000)

@@ -1,4 +1,4 @@
-"""What the simulation has found, each as the shortest scene that shows it."""
+"""Regression tests for the bugs that the simulator found, each as a minimal scenario."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from tests.kit.sim_scenes import (
 from tests.kit.single_etcd import SingleEtcd
 
 
-def test_a_read_before_the_first_leader_has_made_the_tables_waits_for_them() -> None:
-    """Seed 1: a barrier may succeed on a leader that has not made the tables yet."""
+def test_a_read_waits_until_the_first_leader_has_created_the_tables() -> None:
+    """Seed 1: a read barrier may succeed on a leader that has not created the tables yet."""
 
     async def main() -> None:
         etcd = SingleEtcd()
@@ -47,7 +47,7 @@ def test_a_read_before_the_first_leader_has_made_the_tables_waits_for_them() -> 
 
 
 async def _come_up_with_a_failing_read(member: SimReplica, number: int) -> BaseException | None:
-    """Let the read with this number of a database file fail; return what the start ended with."""
+    """Start a member with its ``number``th database read failing; return the resulting error."""
     left = number
 
     def fault(operation: str, path: str) -> OSError | None:
@@ -71,7 +71,7 @@ async def _come_up_with_a_failing_read(member: SimReplica, number: int) -> BaseE
 
 
 def test_an_unreadable_database_is_a_failed_disk_not_a_damaged_file(tmp_path: Path) -> None:
-    """Seed 1: "damaged" tells the operator to throw away what a new cable would bring back."""
+    """Seed 1: reporting damage would make the operator discard data that is still intact."""
     found: list[str] = []
 
     async def scene(cluster: SimCluster) -> None:
@@ -92,8 +92,8 @@ def test_an_unreadable_database_is_a_failed_disk_not_a_damaged_file(tmp_path: Pa
     assert "DiskFailed" in found
 
 
-def test_a_disk_error_under_an_arriving_snapshot_is_a_failed_disk(tmp_path: Path) -> None:
-    """Seed 14: the operating system's own error came through, and no line named the file."""
+def test_a_disk_error_while_receiving_a_snapshot_is_reported_as_disk_failed(tmp_path: Path) -> None:
+    """Seed 14: a raw OSError escaped, and no message named the file."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -120,8 +120,8 @@ def test_a_disk_error_under_an_arriving_snapshot_is_a_failed_disk(tmp_path: Path
     play(tmp_path, scene)
 
 
-def test_a_read_error_under_a_client_stops_the_replica(tmp_path: Path) -> None:
-    """Seed 2: the client got the error, and the member went on with a disk that fails."""
+def test_a_read_error_during_a_client_request_stops_the_replica(tmp_path: Path) -> None:
+    """Seed 2: the client got the error, but the member kept running on a failing disk."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -152,8 +152,8 @@ def test_a_read_error_under_a_client_stops_the_replica(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_of_two_members_the_leader_can_be_removed(tmp_path: Path, seed: int) -> None:
-    """Seeds 2024 and 2031: it stopped before the other knew, which could never win without it."""
+def test_the_leader_of_two_members_can_be_removed(tmp_path: Path, seed: int) -> None:
+    """Seeds 2024 and 2031: the leader stopped before the other member learned of the commit."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -172,7 +172,7 @@ def test_of_two_members_the_leader_can_be_removed(tmp_path: Path, seed: int) -> 
 
 
 def test_a_removal_that_took_effect_is_known_after_a_crash(tmp_path: Path) -> None:
-    """Seed 2031: the commit index was still in memory, and the removed member counted again."""
+    """Seed 2031: the commit index was not durable, so the removed member counted again."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -193,7 +193,7 @@ def _lose_power_at_the_next_commit_index(member: SimReplica) -> None:
     make_durable = driver.make_commit_durable
 
     async def lose_power(index: int) -> None:
-        await asyncio.sleep(0.5)  # time enough for the others to hear, if they are told
+        await asyncio.sleep(0.5)  # long enough for the others to learn of the commit, if it is sent
         member.disk.cut_power_at = member.disk.changes
         await make_durable(index)
 
@@ -201,8 +201,10 @@ def _lose_power_at_the_next_commit_index(member: SimReplica) -> None:
 
 
 @pytest.mark.parametrize("crashes", [1, 2])
-def test_who_is_removed_hears_when_the_leader_has_it_durably(tmp_path: Path, crashes: int) -> None:
-    """It stops when it hears. A leader that then forgets would count on its vote for ever."""
+def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(
+    tmp_path: Path, crashes: int
+) -> None:
+    """The member stops when it learns. A leader that forgot would wait for its vote forever."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -225,7 +227,7 @@ def test_who_is_removed_hears_when_the_leader_has_it_durably(tmp_path: Path, cra
             await leader.start()
         await gone.crash()
         await gone.start()
-        with patch.object(gone.driver, "tick"):  # the scene is about the other one as the leader
+        with patch.object(gone.driver, "tick"):  # the other member must become the leader
             await asyncio.wait_for(gone.replica.wait_removed(), 20)
         await gone.crash()
         cluster.members.remove(gone)
@@ -237,8 +239,8 @@ def test_who_is_removed_hears_when_the_leader_has_it_durably(tmp_path: Path, cra
     play(tmp_path, scene, size=2)
 
 
-def test_a_removal_that_was_replaced_holds_nothing_back(tmp_path: Path) -> None:
-    """Its index belongs to another entry now, of which everybody may hear at once."""
+def test_an_overwritten_removal_does_not_withhold_the_commit_index(tmp_path: Path) -> None:
+    """Another entry now has its index, and the commit of that entry may be sent immediately."""
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
@@ -265,8 +267,8 @@ def test_a_removal_that_was_replaced_holds_nothing_back(tmp_path: Path) -> None:
     play(tmp_path, scene)
 
 
-def test_a_member_that_was_away_follows_a_leader_it_has_never_heard_of(tmp_path: Path) -> None:
-    """Seed 4031: its answers went nowhere, so it got neither entries nor a snapshot."""
+def test_a_returning_member_follows_a_leader_that_is_not_in_its_member_list(tmp_path: Path) -> None:
+    """Seed 4031: its responses had no destination, so it got neither entries nor a snapshot."""
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)

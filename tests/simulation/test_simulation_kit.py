@@ -1,4 +1,4 @@
-"""The simulated world itself: virtual time, workers, network, and one trace from one seed."""
+"""The simulation kit itself: virtual time, workers, the network, and determinism."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_virtual_hour_takes_no_time_and_timers_fire_in_order() -> None:
     assert time.monotonic() - started_s < 5
 
 
-def test_waiting_for_what_cannot_come_is_a_deadlock() -> None:
+def test_waiting_with_nothing_scheduled_is_a_deadlock() -> None:
     async def main() -> None:
         async with asyncio.timeout(None):
             await asyncio.get_running_loop().create_future()
@@ -61,7 +61,7 @@ def test_a_drifting_clock_runs_fast() -> None:
     run_virtual(main)
 
 
-def test_a_workers_jobs_run_in_order_and_errors_come_back() -> None:
+def test_a_workers_jobs_run_in_order_and_errors_propagate() -> None:
     async def main() -> None:
         workers = SimWorkers(asyncio.get_running_loop(), 1)
         worker = workers.create_worker("writer")
@@ -79,7 +79,7 @@ def test_a_workers_jobs_run_in_order_and_errors_come_back() -> None:
     run_virtual(main)
 
 
-def test_a_stopped_nodes_queued_jobs_never_run_nor_do_its_notices() -> None:
+def test_a_stopped_node_runs_no_queued_jobs_or_notifications() -> None:
     async def main() -> None:
         workers = SimWorkers(asyncio.get_running_loop(), 1)
         worker = workers.create_worker("writer")
@@ -121,7 +121,7 @@ def test_bytes_arrive_in_order_with_latency(seed: int) -> None:
     run_virtual(main)
 
 
-def test_a_cut_holds_one_direction_and_what_waited_arrives_after_it_heals() -> None:
+def test_a_cut_blocks_one_direction_and_buffered_data_arrives_after_healing() -> None:
     async def main() -> None:
         net = SimNetwork(asyncio.get_running_loop(), 1)
         here, there = await streams(net)
@@ -173,7 +173,7 @@ def test_a_crashed_node_no_longer_listens_and_its_streams_end_for_the_others() -
 
 
 def _busy_cluster(seed: int) -> list[str]:
-    """Three members under partitions, crashes and calls; return the trace of everything."""
+    """Run three members under partitions and dropped connections; return the full trace."""
     trace: list[str] = []
 
     async def main() -> None:
@@ -202,7 +202,7 @@ def _busy_cluster(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_one_seed_gives_one_trace(seed: int) -> None:
+def test_the_same_seed_gives_the_same_trace(seed: int) -> None:
     first, second = _busy_cluster(seed), _busy_cluster(seed)
     assert len(first) > 300
     assert first == second

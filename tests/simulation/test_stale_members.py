@@ -1,8 +1,9 @@
-"""Every call, sent to a member that has missed changes: it must not decide from its stale state.
+"""Every call is sent to a member that has missed changes, and must not use its stale state.
 
-One member is cut off, the majority changes the state, and then all requests of a table go to that
-member. Each request is chosen so that the old and the new state give different results. No request
-may get a definite result during the partition; afterwards each must get that of the new state.
+One member is partitioned, the majority changes the state, and then all requests of a table go to
+that member. Each request is chosen so that the old and the new state give different results. No
+request may get a definite result during the partition; afterwards each must get that of the new
+state.
 """
 
 from __future__ import annotations
@@ -207,13 +208,13 @@ async def members(leader: ServedReplica) -> Change:
 
 
 async def redeem(member: ServedReplica, name: str) -> join_pb2.RedeemRequest:
-    """Return the join request of a server, which answers a challenge of ``member``."""
+    """Return a server's join request, with its proof for a challenge from ``member``."""
     token, nonce = cluster_token(), bytes(NONCE_BYTES)
     request = join_pb2.ChallengeRequest(
         version=JOIN_PROTOCOL_VERSION, token_id=token.id, client_nonce=nonce
     )
     nonces = JoinNonces(nonce, (await member.call("Join/Challenge", request)).server_nonce)
-    # With a second peer URL it conflicts with a learner that has the first, instead of being it.
+    # The second peer URL makes it conflict with a learner that has the first, not match it.
     peer_urls = f"http://{name}:2380", f"http://{name}:2381"
     joiner = JoinRequest(name, peer_urls, (f"http://{name}:2379",))
     return join_pb2.RedeemRequest(
@@ -478,7 +479,7 @@ async def wrong_results(cluster: ServedCluster, stale: Any, rows: Sequence[Row])
 
 
 def run(folder: Path, scenario: Scenario, role: str, seed: int, older: str = "") -> None:
-    """``older`` names the member, "leader" or "follower", that rechecks nothing, like a release."""
+    """Run a scenario. The ``older`` member, "leader" or "follower", rechecks no refusals."""
 
     async def scene(cluster: Any) -> None:
         deposed = cluster.leader
@@ -505,7 +506,7 @@ def test_a_stale_member_gives_no_result_from_its_old_state(
 
 
 @pytest.mark.parametrize("older", ["leader", "follower"])
-def test_one_upgraded_member_on_the_way_of_a_request_is_enough(tmp_path: Path, older: str) -> None:
+def test_one_upgraded_member_on_the_request_path_is_enough(tmp_path: Path, older: str) -> None:
     run(tmp_path, databases, "follower of a deposed leader", seed=1, older=older)
 
 

@@ -1,4 +1,4 @@
-"""Snapshots, copies and repairs under constant changes of the catalogue; see ``starvation``."""
+"""Snapshots, copies and repairs under constant catalog changes; see ``starvation``."""
 
 from __future__ import annotations
 
@@ -26,17 +26,19 @@ BUSY_DATABASES, DATABASES_MAX = 5, 25
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_step_finishes_while_databases_come_and_go(tmp_path: Path, step: str) -> None:
+def test_a_step_finishes_under_catalog_churn(tmp_path: Path, step: str) -> None:
     assert run(1, tmp_path, (step,))[step] == 1
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2, 12))
-def test_all_steps_finish_while_databases_come_and_go(tmp_path: Path, seed: int) -> None:
+def test_all_steps_finish_under_catalog_churn(tmp_path: Path, seed: int) -> None:
     assert set(STEPS) <= set(run(seed, tmp_path))
 
 
-def test_a_snapshot_gets_its_base_while_new_databases_are_written_at_once(tmp_path: Path) -> None:
+def test_a_snapshot_gets_its_base_while_new_databases_are_written_immediately(
+    tmp_path: Path,
+) -> None:
     async def keep_writing(leader: SimReplica, name: str) -> None:
         for number in itertools.count():
             sql = f"CREATE TABLE t{number}(a)"

@@ -16,11 +16,11 @@ from tests.simulation.history import Change
 from tests.simulation.member import Gone, SimServer
 from tests.simulation.world import World
 
-_SILENCE_S = 8.0  # after which a client turns to another member
+_SILENCE_S = 8.0  # after this, the client switches to another member
 
 
 class Watcher:
-    """Watches one interval from one revision on, wherever somebody answers."""
+    """Watches one key range from one revision on, through any running member."""
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
@@ -54,7 +54,7 @@ class Watcher:
                 continue
 
     async def _watch(self, member: SimServer) -> None:
-        """Stand on one stream until it ends, or at random."""
+        """Read one watch stream until it ends, falls silent, or a random time has passed."""
         self._streams += 1
         if self._streams > 1:
             self.world.coverage.hit("watch resumes")
@@ -113,7 +113,7 @@ class Watcher:
         if response.events:
             self._judge_events(response)
         elif response.header.revision >= self.next:
-            # A progress notification: nothing up to here is still to come.
+            # A progress notification: no event up to this revision may be outstanding.
             self._expect([], response.header.revision)
 
     def _judge_events(self, response: rpc.WatchResponse) -> None:

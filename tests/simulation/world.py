@@ -1,4 +1,4 @@
-"""The cluster of one seed, with its judges and its gains and losses of members."""
+"""The simulated cluster of one seed, with its checkers and its simulated operator."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.simulation.sizes import limits_of
 T = TypeVar("T")
 
 _JANITOR_S = 0.5
-_LINES_EACH = 12  # of a transcript, for each member, and for each source of faults
+_LINES_EACH = 12  # transcript lines kept per member and per source of faults
 _NOISE = (" bytes ", " connect ", " end ", " job ", " peer ")
 
 
@@ -37,10 +37,10 @@ def distant_network(rng: random.Random, source: str, target: str) -> float:
 
 
 class World(SimCluster):
-    """Members come and go; ``members`` holds those that have not been removed."""
+    """A cluster whose membership changes. ``members`` holds those that have not been removed."""
 
     members: list[SimServer]  # type: ignore[assignment]
-    sizes: tuple[int, ...] = (1, 2, 3, 3, 3, 3, 4, 5, 5, 7)  # of which a seed draws one
+    sizes: tuple[int, ...] = (1, 2, 3, 3, 3, 3, 4, 5, 5, 7)  # each seed draws one
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.rng = random.Random(f"{seed}/world")
@@ -48,7 +48,7 @@ class World(SimCluster):
         self.consensus = Consensus(self.coverage)
         self.history = History()
         self.stamps = StampChecker(self.coverage)
-        self.over = False  # what happens from now on is clearing away
+        self.over = False  # set during the teardown
         self._traced = 0
         self._recent: defaultdict[str, deque[tuple[int, str]]] = defaultdict(
             lambda: deque(maxlen=_LINES_EACH)
@@ -56,9 +56,10 @@ class World(SimCluster):
         self.broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.retired: list[SimServer] = []
         self.next_number = 1
-        self.active = False  # whether clients work and faults happen
+        self.active = False  # whether workloads and faults are running
         size = self.rng.choice(self.sizes)
-        self.mangled = self.rng.choice((0.0, 0.04, 0.04, 0.1, 0.3))  # share of Raft messages
+        # The fraction of Raft messages that are duplicated or reordered.
+        self.mangled = self.rng.choice((0.0, 0.04, 0.04, 0.1, 0.3))
         super().__init__(seed, folder, size, limits_of(seed))
         self.network.latency_s = self.rng.choice((local_network, local_network, distant_network))
 
@@ -67,7 +68,7 @@ class World(SimCluster):
         return SimServer(self, number)
 
     def trace(self, text: str) -> None:
-        # Streams and jobs are most of a trace and tell a reader nothing.
+        # Stream and job events make up most of a trace, and do not help a reader.
         if self.over or self.broken.done() or any(noise in text for noise in _NOISE):
             return
         self._traced += 1
@@ -75,16 +76,16 @@ class World(SimCluster):
         self._recent[text.partition(".")[0].partition(" ")[0]].append((self._traced, line))
 
     def transcript(self) -> list[str]:
-        """Return the last that happened to each member before the run ended, in order."""
+        """Return the last events of each member, in order."""
         return [line for _, line in sorted(chain.from_iterable(self._recent.values()))]
 
     def more_faults(self) -> list[Coroutine[Any, Any, None]]:
-        """Return what else goes wrong while the cluster is active."""
+        """Return additional fault injectors to run while the cluster is active."""
         return []
 
-    # --- verdicts --------------------------------------------------------------------------------
+    # --- violations -------------------------------------------------------------------------------
     def violated(self, text: str, cause: BaseException | None = None) -> None:
-        """Something does not hold: the run ends at once."""
+        """Record a violation of an invariant, which ends the run immediately."""
         self.trace(f"VIOLATION {text}")
         if not self.broken.done():
             violation = Violation(text)
@@ -92,13 +93,13 @@ class World(SimCluster):
             self.broken.set_exception(violation)
 
     def guarded(self, check: Callable[[], None]) -> None:
-        """Run a judge's check; a violation ends the run, not the code that was observed."""
+        """Run a check so that a violation ends the run instead of raising in the observed code."""
         try:
             check()
         except Violation as error:
             self.violated(str(error))
 
-    # --- who there is ----------------------------------------------------------------------------
+    # --- members ----------------------------------------------------------------------------------
     def named(self, number: int) -> SimServer | None:
         return next((m for m in self.members if m.number == number), None)
 
@@ -106,7 +107,7 @@ class World(SimCluster):
         return [m for m in self.members if m.answers]
 
     def newest_view(self) -> list[Member]:
-        """Return the member list of whoever has applied most."""
+        """Return the member list of the running member with the highest applied index."""
         views = [m for m in self.members if m.answers]
         if not views:
             return []
@@ -114,13 +115,13 @@ class World(SimCluster):
         return best.replica.members()
 
     def is_cut_off(self, member: SimServer) -> bool:
-        """Whether nothing reaches this member from anybody."""
+        """Return whether no other member can reach this one."""
         others = [m for m in self.members if m is not member]
         return bool(others) and not any(self.network.passes(o.name, member.name) for o in others)
 
-    # --- the janitor -----------------------------------------------------------------------------
+    # --- the simulated operator -------------------------------------------------------------------
     async def keep_house(self) -> None:
-        """Start who was added, retire who was removed, restart who stopped."""
+        """Periodically start added members, retire removed ones and restart stopped ones."""
         while self.active:
             await asyncio.sleep(_JANITOR_S)
             await self.clean()
@@ -157,7 +158,7 @@ class World(SimCluster):
 
     @property
     def is_forgetting(self) -> bool:
-        """Whether a member has lost its disk, or part of what was on it."""
+        """Whether a member has lost its disk, or some of the data on it."""
         return any(m.condemned or m.is_forgetful for m in self.members)
 
     async def _add_learner(self, replica: Replica) -> None:
@@ -165,7 +166,7 @@ class World(SimCluster):
         await replica.add_member([url], is_learner=True, name=name)
 
     async def _order(self, change: Callable[[Replica], Awaitable[Any]]) -> None:
-        """Ask the leader for a change of members, once; the next round sees what came of it."""
+        """Request a membership change from the leader once. The next round sees its outcome."""
         leader = self.leader
         if leader is None:
             return
@@ -178,7 +179,7 @@ class World(SimCluster):
         return any(member.number in catalog.removed_member_ids for catalog in catalogs)
 
     async def _retire(self, member: SimServer) -> None:
-        """A removed member's server exits; sooner or later it hears of its removal."""
+        """Shut down a removed member, as its server would on learning of the removal."""
         member.busy = True
         member.retired = True
         if member.up:
@@ -193,7 +194,7 @@ class World(SimCluster):
         return f"http://n{number}:2380", f"n{number}"
 
     async def settle(self) -> None:
-        """Heal everything, start everybody, and wait until all have applied the same."""
+        """Heal all faults, start all members, and wait until they have the same applied index."""
         self.network.heal()
         for member in self.members:
             self.network.resume(member.name)
