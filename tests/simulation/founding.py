@@ -526,7 +526,7 @@ def attempt(seed: int) -> tuple[int, Counter[str], str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation.founding")
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.bootstrap")
     parser.add_argument("--seeds", type=int, default=50, help="how many seeds")
     parser.add_argument("--first", type=int, default=1, help="the first seed")
     parser.add_argument("--minutes", type=float, default=60.0, help="begin no seed after this time")
