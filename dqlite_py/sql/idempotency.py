@@ -29,9 +29,6 @@ _SEQUENCED: Final = re.compile(r"[0-9]{1,20}:seq:[0-9a-f]{32}:[0-9a-f]{16}")
 _RECORD: Final = "SELECT key, entry, sha256, response, owner FROM _dqlite_requests WHERE key = ?"
 _NEWEST_OF_CLIENT: Final = """SELECT key, entry, sha256, response, owner FROM _dqlite_requests
     WHERE key > ? AND key < ? ORDER BY key DESC LIMIT 1"""
-_REPLACE_IN_PLACE: Final = """UPDATE _dqlite_requests
-    SET key = ?, entry = ?, sha256 = ?, response = ? WHERE owner = ? AND key = ?
-    AND length(sha256) = length(?3) AND length(response) BETWEEN ? AND ?"""
 
 
 class InvalidKey(RequestRefused):
@@ -130,38 +127,10 @@ def store_record(
     ``last_index`` is the index of the last entry that changed the database. ``run_cleanup`` adds
     one cleanup step, which should happen once per log entry.
     """
-    record = key, last_index, request_fingerprint, response, user
-    table = None
-    if not _replace_in_place(session, record):
-        table = IdempotencyTable.load(session, RETAINED_ENTRIES)
-        table.put(*record)
+    table = IdempotencyTable.load(session, RETAINED_ENTRIES)
+    table.put(key, last_index, request_fingerprint, response, user)
     if run_cleanup:
-        (table or IdempotencyTable.load(session, RETAINED_ENTRIES)).run_cleanup_step(
-            last_index, RETAINED_ENTRIES
-        )
-
-
-def _replace_in_place(
-    session: SqliteConnection, record: tuple[str, int, bytes, bytes, str]
-) -> bool:
-    """Overwrite the client's previous record if both have the same accounted size.
-
-    Return whether the record was replaced. This fast path leaves the table's accounting unchanged.
-    """
-    key, size_bytes, step_bytes = record[0], len(record[3]), idempotency_table.SIZE_STEP_BYTES
-    if size_bytes > idempotency_table.SMALL_RESPONSE_BYTES or not idempotency_table.is_sequenced(
-        key
-    ):
-        return False
-    digits = idempotency_table.SEQUENCE_DIGITS
-    previous = f"{key[:-digits]}{int(key[-digits:], 16) - 1:016x}"
-    counted_bytes = -(-size_bytes // step_bytes) * step_bytes
-    values = *record, previous, counted_bytes - step_bytes + 1, counted_bytes
-    try:
-        session.execute(_REPLACE_IN_PLACE, values)
-    except MissingTableError:  # there is no table yet
-        return False
-    return bool(session.changes())
+        table.run_cleanup_step(last_index, RETAINED_ENTRIES)
 
 
 def migrate_table(session: SqliteConnection) -> bool:

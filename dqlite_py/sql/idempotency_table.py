@@ -277,7 +277,7 @@ class IdempotencyTable:
         self._account_pages(pages_before)
         if has_expired_all:
             self.next_expiry_index = newest + retained_entries // 10
-            self._measure()  # replacing a record in place can split or merge a page unnoticed
+            self._measure()  # corrects any drift of the incremental page count
         self._shrink_file()
         self._save()
 
