@@ -61,7 +61,6 @@ class ResponseTemplate(NamedTuple):
 
     headers: bytes
     trailers: bytes
-    fields: dict[bytes, bytes]
     prefix_struct: Struct  # the HEADERS frame, the DATA frame header and the message prefix
     trailer_struct: Struct
 
@@ -221,8 +220,6 @@ class GrpcClientConnection:
 
     def feed(self, data: bytes) -> None:
         """Process received bytes. Empty ``data`` means that the server closed the connection."""
-        if self._template is not None and self._try_fast_path(data, self._template):
-            return
         try:
             if not data:
                 raise GrpcError(Code.UNAVAILABLE, HUNG_UP_MESSAGE)
@@ -232,26 +229,9 @@ class GrpcClientConnection:
         except (H2ConnectionError, HeaderBlockError, HeaderListTooLarge) as error:
             self._fail(Code.UNAVAILABLE, f"{NOT_GRPC_MESSAGE}: {error}")
 
-    def _try_fast_path(self, data: bytes, template: ResponseTemplate) -> bool:
-        """Accept a response that matches the template without parsing it; return success.
-
-        When client and server alternate on a CPU, their code is rarely in the CPU caches, so each
-        skipped step saves much more than a microbenchmark suggests.
-        """
-        if self.call_ended or self._fields:
-            return False
-        self.call_ended = True  # first, because an ended call needs no window update
-        message = self._match_template(data, template)
-        if message is None:
-            self.call_ended = False
-            return False
-        self.messages.append(message)
-        self._fields = template.fields
-        return True
-
     def _match_template(self, data: bytes, template: ResponseTemplate) -> bytes | None:
         """Return the message if ``data`` is one complete response that matches the template."""
-        headers, trailers, _, opening, ending = template
+        headers, trailers, opening, ending = template
         stream_id, known = self._stream_id, self._decoder.block_cache
         begins, ends = opening.size, len(data) - ending.size
         length = ends - begins
@@ -280,8 +260,6 @@ class GrpcClientConnection:
         """Raise GrpcError unless the call, which must have ended, succeeded."""
         if self._failure is not None:
             raise GrpcError(*self._failure)
-        if self._template is not None and self._fields is self._template.fields:
-            return
         status = self._fields.get(b"grpc-status", b"")
         if not status.isdigit():
             http_status = self._fields.get(b":status", b"none").decode("ascii", "replace")
@@ -294,9 +272,7 @@ class GrpcClientConnection:
         if len(self._blocks) == 2:
             headers, trailers = self._blocks
             ending = Struct(f"{_HEAD}{len(trailers)}s")
-            self._template = ResponseTemplate(
-                headers, trailers, self._fields, _prefix_struct(headers), ending
-            )
+            self._template = ResponseTemplate(headers, trailers, _prefix_struct(headers), ending)
 
     # --- frames from the server (``FrameReceiver``) -----------------------------------------------
     def on_data(self, stream_id: int, data: bytes, *, flow_bytes: int, ended: bool) -> None:
