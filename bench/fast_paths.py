@@ -226,11 +226,11 @@ class SwitchableDqlite(Dqlite):
         return [python, flag, "bench.fast_path_switch", self.socket_path(own), *rest]
 
 
-class Sampler:
-    """Runs workloads against one server, switching fast paths both there and in this process."""
+class Switches:
+    """The fast-path switches of one server and of the driver in this process, operated together."""
 
     def __init__(self, server: ServerProcess) -> None:
-        self._server = server
+        self.server = server
         self._local = Switch()
         self._remote = Client(SwitchableDqlite.socket_path(server.address))
 
@@ -238,29 +238,31 @@ class Sampler:
         self._local.disable(None)
         self._remote.close()
 
-    def is_exercised(self, workload: Workload) -> bool:
-        """Return whether the workload reaches the place where its fast path is turned off."""
-        self._call_both(Switch.disable, workload.fast_path, True)
-        with workload.open(self._server) as send:
-            send(2)
-        return any(self._call_both(Switch.was_reached))
-
-    def cpu_us(self, workload: Workload, requests: int, *, is_enabled: bool) -> float:
-        """Return the microseconds of CPU time per request in one sample."""
-        self._call_both(Switch.disable, None if is_enabled else workload.fast_path)
-        with workload.open(self._server) as send:
-            client_start_s, server_start_s = self._call_both(Switch.cpu_s)
-            sent = send(requests)
-            client_end_s, server_end_s = self._call_both(Switch.cpu_s)
-        client_s = client_end_s - client_start_s if workload.counts_client else 0.0
-        return round(1e6 * (server_end_s - server_start_s + client_s) / sent, 1)
-
-    def _call_both(self, method: Callable[..., Any], *arguments: object) -> tuple[Any, Any]:
-        """Call a method of the switch in this process and in the server; return both results."""
+    def call(self, method: Callable[..., Any], *arguments: object) -> tuple[Any, Any]:
+        """Call a method of ``Switch`` in this process and in the server; return both results."""
         self._remote.send((method.__name__, arguments))
         if not self._remote.poll(TIMEOUT_S):
             raise CannotMeasure("the server's switch does not respond")
         return method(self._local, *arguments), self._remote.recv()
+
+
+def _is_exercised(switches: Switches, workload: Workload) -> bool:
+    """Return whether the workload reaches the place where its fast path is turned off."""
+    switches.call(Switch.disable, workload.fast_path, True)
+    with workload.open(switches.server) as send:
+        send(2)
+    return any(switches.call(Switch.was_reached))
+
+
+def _sample_us(switches: Switches, workload: Workload, requests: int, *, is_enabled: bool) -> float:
+    """Return the microseconds of CPU time per request in one sample."""
+    switches.call(Switch.disable, None if is_enabled else workload.fast_path)
+    with workload.open(switches.server) as send:
+        client_start_s, server_start_s = switches.call(Switch.cpu_s)
+        sent = send(requests)
+        client_end_s, server_end_s = switches.call(Switch.cpu_s)
+    client_s = client_end_s - client_start_s if workload.counts_client else 0.0
+    return round(1e6 * (server_end_s - server_start_s + client_s) / sent, 1)
 
 
 def _load_data(server: ServerProcess) -> None:
@@ -280,16 +282,16 @@ def measure(
     with Cluster(SwitchableDqlite(), size=1, options=quiet) as cluster:
         server = cluster.start().wait_leader()
         _load_data(server)
-        with closing(Sampler(server)) as sampler:
+        with closing(Switches(server)) as switches:
             for workload in (each for each in WORKLOADS if each.fast_path in names):
-                if not sampler.is_exercised(workload):
+                if not _is_exercised(switches, workload):
                     results["failed"].append(f"{workload.fast_path}: the workload does not use it")
                     continue
                 samples: dict[bool, list[float]] = {True: [], False: []}
                 requests = max(1, round(scale * workload.requests))
                 for number in range(rounds):
                     for is_enabled in (False, True) if number % 2 else (True, False):
-                        cpu_us = sampler.cpu_us(workload, requests, is_enabled=is_enabled)
+                        cpu_us = _sample_us(switches, workload, requests, is_enabled=is_enabled)
                         samples[is_enabled].append(cpu_us)
                 row = {"fast_path": workload.fast_path, "workload": workload.title}
                 rows.append(row | {"on_us": samples[True], "off_us": samples[False]})
