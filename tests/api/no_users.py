@@ -12,18 +12,18 @@ from dqlite_py.system.audit import AuditLog
 class NoUsers:
     """The part of `AuthService` that the gate uses with auth off; also its own auth cache."""
 
-    is_off = True
+    is_auth_disabled = True
 
     def __init__(self) -> None:
-        self.book = self
+        self.cache = self
         self.audit = AuditLog()
         self.state = AuthState()
         self.observers: dict[object, None] = {}
 
-    async def known(self) -> AuthState:
+    async def committed_state(self) -> AuthState:
         return AuthState()
 
-    before_change = known
+    state_for_authorizing_change = committed_state
 
 
 def gate_of(replica: Any, election_timeout_s: float) -> AccessGate:

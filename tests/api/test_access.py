@@ -127,25 +127,25 @@ def test_a_route_requires_an_access_level() -> None:
 class Lagging:
     """The auth service of a lagging member, whose stale state has authentication enabled."""
 
-    is_off = False
+    is_auth_disabled = False
 
     def __init__(self, *, enabled: bool) -> None:
-        self.book = self
+        self.cache = self
         self.audit = AuditLog()
         self.state = self.heard = AuthState(enabled=True)
         self.truth = AuthState(enabled=enabled)
 
-    async def known(self) -> AuthState:
+    async def committed_state(self) -> AuthState:
         return self.heard
 
-    async def newest(self) -> AuthState:
+    async def linearizable_state(self) -> AuthState:
         self.heard = self.truth
-        self.is_off = not self.truth.enabled
+        self.is_auth_disabled = not self.truth.enabled
         return self.truth
 
-    before_change = newest
+    state_for_authorizing_change = linearizable_state
 
-    async def caller(self, _metadata: Any, _name: Any) -> None:
+    async def identify_caller(self, _metadata: Any, _name: Any) -> None:
         return None
 
 
@@ -186,7 +186,7 @@ def test_gate_only_routes_are_denied_on_a_member_unaware_that_auth_is_enabled(
     def asked(*, enabled: bool) -> Any:
         one = make_route(f"/{method}", handler, every_route()[f"/{method}"].access)
         member = Lagging(enabled=enabled)
-        member.is_off, member.heard = True, AuthState()
+        member.is_auth_disabled, member.heard = True, AuthState()
         gate: Any = AccessGate(member)  # type: ignore[arg-type]
         return asyncio.run(
             gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None))

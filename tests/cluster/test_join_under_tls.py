@@ -96,7 +96,7 @@ def test_the_pinned_ca_is_fetched_and_trusted(world: World) -> None:
     token = ClusterToken.parse(SHORT.with_ca_pin(bundle))
     assert trusted(files, bundle, token) == ServerTrust(bundle)
     # The joiner's own trusted CAs, which are meant for its clients, do not override the pin.
-    own = world.files(authorities=world.other.path)
+    own = world.files(ca_bundle=world.other.path)
     assert trusted(files, bundle, token, own) == ServerTrust(bundle)
 
 
@@ -120,7 +120,7 @@ def test_serving_the_pinned_bundle_without_its_certificate_is_refused(world: Wor
 
 def test_without_a_pin_the_configured_or_system_cas_are_used(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
-    own = world.files(authorities=world.ca.path)
+    own = world.files(ca_bundle=world.ca.path)
     assert trusted(files, b"", SHORT, own).ca_bundle == world.ca.path.read_bytes()
     # There is no trust on first use.
     with pytest.raises(StartRefused, match="dqlite-py token"):
@@ -140,9 +140,9 @@ def test_a_rejected_client_certificate_is_explained_in_one_line(
     world: World, shown: Callable[[World], Pair] | None, line: str
 ) -> None:
     files = world.files(
-        certificate=world.server.certificate, key=world.server.key, authorities=world.ca.path
+        certificate=world.server.certificate, key=world.server.key, ca_bundle=world.ca.path
     )
-    given: dict[str, Any] = {"authorities": world.ca.path}
+    given: dict[str, Any] = {"ca_bundle": world.ca.path}
     if shown is not None:
         pair = shown(world)
         given |= {"certificate": pair.certificate, "key": pair.key}
@@ -159,7 +159,7 @@ def test_a_rejected_client_certificate_is_explained_in_one_line(
 
 def test_the_ca_file_may_have_a_bom_and_leading_text(world: World) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
-    own = world.files(authorities=world.ca.path)
+    own = world.files(ca_bundle=world.ca.path)
     bundle = world.ca.path.read_bytes()
     world.ca.path.write_bytes("\ufeffSubject: O = Müller\r\n".encode() + bundle)
     assert trusted(files, b"", SHORT, own).ca_bundle == bundle
@@ -170,10 +170,10 @@ def test_a_joiner_with_a_revoked_certificate_fails_immediately(world: World) -> 
     server = world.files(
         certificate=world.server.certificate,
         key=world.server.key,
-        authorities=world.ca.path,
-        revoked=world.ca.revoke(pair),
+        ca_bundle=world.ca.path,
+        revocation_lists=world.ca.revoke(pair),
     )
-    own = world.files(certificate=pair.certificate, key=pair.key, authorities=world.ca.path)
+    own = world.files(certificate=pair.certificate, key=pair.key, ca_bundle=world.ca.path)
 
     async def main() -> None:
         async with telling(server, b"", verify_clients=True) as endpoint:
@@ -187,7 +187,7 @@ def test_a_server_certificate_without_alternative_names_is_refused(world: World)
     named = world.ca.issue("127.0.0.1", [])
     server = world.files(certificate=named.certificate, key=named.key)
     with pytest.raises(StartRefused, match="subjectAltName"):
-        trusted(server, b"", SHORT, world.files(authorities=world.ca.path))
+        trusted(server, b"", SHORT, world.files(ca_bundle=world.ca.path))
 
 
 def test_a_server_without_tls_is_refused_with_a_hint(world: World) -> None:
@@ -200,7 +200,7 @@ def test_a_server_without_tls_is_refused_with_a_hint(world: World) -> None:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             port = server.sockets[0].getsockname()[1]
             url = Endpoint.parse("server", f"https://127.0.0.1:{port}")
-            await establish_trust(url, SHORT, world.files(authorities=world.ca.path))
+            await establish_trust(url, SHORT, world.files(ca_bundle=world.ca.path))
 
     with pytest.raises(StartRefused, match=r"TLS.*http://"):
         asyncio.run(main())
@@ -216,11 +216,11 @@ def test_find_authority_returns_the_ca_that_verifies_the_certificate(
     world: World, tmp_path: Path
 ) -> None:
     pair = {"certificate": world.server.certificate, "key": world.server.key}
-    assert find_ca_bundle(world.files(**pair, authorities=world.ca.path)) == (
+    assert find_ca_bundle(world.files(**pair, ca_bundle=world.ca.path)) == (
         world.ca.path.read_bytes()
     )
     # This CA is for client certificates only, and the server's own CA is not configured.
-    assert find_ca_bundle(world.files(**pair, authorities=world.other.path)) == b""
+    assert find_ca_bundle(world.files(**pair, ca_bundle=world.other.path)) == b""
     certificate, key = ensure_key_pair(
         str(tmp_path / "auto"), "client", ["127.0.0.1"], validity_years=1, now=now_utc()
     )
@@ -283,7 +283,7 @@ def joined(
 def test_joining_works_under_mutual_tls(world: World) -> None:
     server = world.files(certificate=world.server.certificate, key=world.server.key)
     client = world.ca.issue("n2")
-    own = world.files(certificate=client.certificate, key=client.key, authorities=world.ca.path)
+    own = world.files(certificate=client.certificate, key=client.key, ca_bundle=world.ca.path)
     token = ClusterToken.parse(SHORT.with_ca_pin(world.ca.path.read_bytes()))
     assert joined(server, world.ca, token, own).member_id == 2
     assert joined(server, world.ca, SHORT, own).member_id == 2

@@ -40,13 +40,13 @@ class VisitedReplica(MemberListReplica):
     applied_index = 5
     failed: BaseException | None = None
 
-    def serve_visits(self, visits: Any) -> None:
-        self.visits = visits
+    def serve_peer_probes(self, handler: Any) -> None:
+        self.probe_handler = handler
 
     async def accept(self, stream: SimStream) -> None:
         """Handle a connection as the transport does; record errors that would stop a replica."""
         try:
-            await self.visits(stream, await read_frame_body(stream, 4096))
+            await self.probe_handler(stream, await read_frame_body(stream, 4096))
         except OSError:
             return
         except Exception as error:

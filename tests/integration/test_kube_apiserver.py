@@ -108,7 +108,7 @@ class ApiServer:
             await asyncio.sleep(min(max(0.0, end_s - loop.time()), LIVELY_S))
 
     async def _settle(self) -> None:
-        """Every cache gets to the end by the means that it has, and equals the store there."""
+        """Wait until every cache has caught up, and check that it equals the store."""
         for cache in self.caches:
             assert await cache.check(FRESH_AT_END_S)
         told = newest(self.controllers)
@@ -117,7 +117,7 @@ class ApiServer:
             assert_acknowledged(cache, told)
 
 
-def test_caches_equal_the_store_whatever_happens() -> None:
+def test_caches_equal_the_store_across_leader_kills() -> None:
     with Cluster(under_test(), options=Options(extra=(NOTIFY,))) as cluster:
         cluster.start()
         api = ApiServer(cluster)
@@ -129,7 +129,7 @@ def test_caches_equal_the_store_whatever_happens() -> None:
         assert sum(controller.conflicts for controller in api.controllers) > 0
         present = [cache for cache in api.caches if not cache.absent_s]
         assert sum(cache.streams for cache in present) > len(present)  # some had to resume
-        assert all(cache.lists == 1 for cache in present)  # from where they were
+        assert all(cache.lists == 1 for cache in present)  # without listing again
         assert any(cache.lists > 1 for cache in api.caches if cache.absent_s)
         assert sum(cache.notified for cache in api.caches) > 0
         assert sum(cache.promised for cache in api.caches) > 0

@@ -1,4 +1,4 @@
-"""A whole database's way into a cluster, through a migration and out, in little memory."""
+"""A large database is loaded, migrated and read back with bounded memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.process
 @pytest.mark.parametrize(
     ("size_mb", "most_mb"), [(60, 200), pytest.param(500, 300, marks=pytest.mark.long)]
 )
-def test_members_need_no_memory_for_what_they_store(
+def test_memory_use_does_not_grow_with_the_database(
     tmp_path: Path, size_mb: int, most_mb: int
 ) -> None:
     steps = measure(size_mb << 20, print, tmp_path)

@@ -1,4 +1,4 @@
-"""A transaction of more pages than an entry of the log holds, on real servers."""
+"""Transactions with more pages than fit in one log entry, on real servers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def client_of(member: ServerProcess) -> SqlClient:
 
 
 def filled(member: ServerProcess, rows: int) -> SqlClient:
-    """Make a table of so many rows of 0.1 MB."""
+    """Create a table with ``rows`` rows of 0.1 MB each."""
     sql = client_of(member)
     sql.call("CreateDatabase", pb.CreateDatabaseRequest(name="app"))
     sql.execute("app", "CREATE TABLE doc(id INTEGER PRIMARY KEY, kind TEXT, body BLOB)")
@@ -34,7 +34,7 @@ def filled(member: ServerProcess, rows: int) -> SqlClient:
     return sql
 
 
-def test_a_table_larger_than_an_entry_is_written_anew_at_once_or_not_at_all() -> None:
+def test_a_transaction_larger_than_an_entry_is_atomic() -> None:
     with Cluster() as cluster:
         leader = cluster.start().wait_leader()
         sql = filled(leader, 120)
@@ -62,7 +62,7 @@ def test_a_table_larger_than_an_entry_is_written_anew_at_once_or_not_at_all() ->
         assert {tuple(client_of(leader).query("app", KINDS))} == found
 
 
-def test_it_is_refused_while_a_member_of_the_released_version_could_not_read_it() -> None:
+def test_a_large_transaction_is_refused_while_a_released_member_cannot_read_it() -> None:
     released = released_server()
     with Cluster() as cluster:
         older = cluster.members[2]

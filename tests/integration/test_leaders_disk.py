@@ -1,4 +1,4 @@
-"""Nobody waits for a leader's disk while the others write."""
+"""A stalled disk on the leader delays no request while the followers can write."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tests.kit.processes import Cluster
 
 pytestmark = pytest.mark.process
 
-STANDS_STILL_MS = 60_000  # longer than any client waits
+STANDS_STILL_MS = 60_000  # longer than any client's timeout
 
 
-def test_puts_and_reads_are_answered_while_the_leaders_disk_stands_still(tmp_path: Path) -> None:
+def test_puts_and_reads_succeed_while_the_leaders_disk_is_stalled(tmp_path: Path) -> None:
     with Cluster(size=3, directory=tmp_path) as cluster:
         leader = cluster.members[0]
         leader.address.directory.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""What a member refuses so that few clients can not take all it has."""
+"""Limits that keep a few clients from exhausting a member's resources."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kit.raw_h2_client import RawConnection
 
 pytestmark = pytest.mark.process
 
-VALUE = bytes(1_000_000)  # more than a connection takes that nobody reads
+VALUE = bytes(1_000_000)  # more than a stalled connection can buffer
 WATCHERS = 4
 TIMEOUT_S = 30.0
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
@@ -31,7 +31,7 @@ def member() -> Iterator[ServerProcess]:
         yield lone
 
 
-def test_snapshots_that_nobody_reads_are_few(member: ServerProcess) -> None:
+def test_the_number_of_concurrent_snapshots_is_limited(member: ServerProcess) -> None:
     with RawConnection(member.address.client_port) as slow:
         for number in range(MAX_OPEN_COPIES):
             stream = 2 * number + 1
@@ -51,7 +51,7 @@ def test_snapshots_that_nobody_reads_are_few(member: ServerProcess) -> None:
         assert another.details() == "etcdserver: too many requests"
 
 
-def test_watchers_beyond_what_a_member_holds_are_refused(member: ServerProcess) -> None:
+def test_the_number_of_watchers_is_limited(member: ServerProcess) -> None:
     with member.client.watch(TIMEOUT_S) as watch:
         answers = [watch.watch_key(b"k") for _ in range(WATCHERS + 1)]
     assert [answer.cancel_reason for answer in answers] == [""] * WATCHERS + [

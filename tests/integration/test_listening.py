@@ -1,4 +1,4 @@
-"""Where a server can be reached, on machines with both families of addresses and with one."""
+"""The addresses on which a server listens, on machines with and without IPv6."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _own_network() -> None:
 def served(
     directory: Path, *flags: str, ipv6: bool = True, names: str = DEBIAN
 ) -> Iterator[ServerProcess]:
-    """Run a server with default ports where ``names`` is what /etc/hosts says."""
+    """Run a server on the default ports in its own network, with ``names`` as /etc/hosts."""
     hosts = directory / "hosts"
     hosts.write_text(names)
     with Cluster(Dqlite(), size=1, directory=directory / "servers") as cluster:
@@ -49,37 +49,37 @@ def served(
 
 
 def unreachable(server: ServerProcess, *hosts: str) -> str:
-    """Return the places at which none of the server's ports answers."""
+    """Return the addresses, among the server's ports on ``hosts``, that refuse a connection."""
     places = [f"{host}:{port}" for host in hosts for port in PORTS]
     done = run(beside(server.pid, [sys.executable, "-c", CONNECT, *places]))
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def test_a_name_is_listened_at_wherever_it_leads(tmp_path: Path) -> None:
+def test_the_server_listens_on_every_address_of_a_name(tmp_path: Path) -> None:
     with served(tmp_path) as server:
         assert unreachable(server, "127.0.0.1", "::1") == ""
 
 
-def test_a_name_that_also_leads_to_ipv6_is_served_where_that_is_off(tmp_path: Path) -> None:
+def test_a_name_with_an_ipv6_address_works_with_ipv6_disabled(tmp_path: Path) -> None:
     with served(tmp_path, ipv6=False) as server:
         assert unreachable(server, "127.0.0.1") == ""
 
 
-def test_localhost_needs_no_list_of_names(tmp_path: Path) -> None:
+def test_localhost_needs_no_hosts_file(tmp_path: Path) -> None:
     with served(tmp_path, names="") as server:
         assert unreachable(server, "127.0.0.1", "::1") == ""
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "both"])
-def test_every_address_means_those_of_ipv4_and_of_ipv6(tmp_path: Path, host: str) -> None:
+def test_a_wildcard_address_covers_ipv4_and_ipv6(tmp_path: Path, host: str) -> None:
     hosts = ["0.0.0.0", "[::]"] if host == "both" else [host]
     listen = [",".join(f"http://{one}:{port}" for one in hosts) for port in PORTS]
     flags = [
         f"--listen-client-urls={listen[0]}",
         f"--listen-peer-urls={listen[1]}",
         f"--listen-metrics-urls={listen[2]}",
-        "--advertise-client-urls=http://0.0.0.0:2379",  # as etcd's examples for Docker have it
+        "--advertise-client-urls=http://0.0.0.0:2379",  # as in etcd's Docker examples
         "--initial-advertise-peer-urls=http://0.0.0.0:2380",
         "--initial-cluster=default=http://0.0.0.0:2380",
     ]
@@ -88,7 +88,7 @@ def test_every_address_means_those_of_ipv4_and_of_ipv6(tmp_path: Path, host: str
         assert unreachable(server, "127.0.0.1", "127.0.0.2", "::1") == ""
 
 
-def test_every_address_is_that_of_ipv4_where_ipv6_is_off(tmp_path: Path) -> None:
+def test_the_ipv6_wildcard_falls_back_to_ipv4_with_ipv6_disabled(tmp_path: Path) -> None:
     flags = [
         "--listen-client-urls=http://[::]:2379",
         "--advertise-client-urls=http://localhost:2379",
@@ -97,8 +97,8 @@ def test_every_address_is_that_of_ipv4_where_ipv6_is_off(tmp_path: Path) -> None
         assert unreachable(server, "127.0.0.1") == ""
 
 
-def test_a_member_outlives_the_name_of_its_machine(tmp_path: Path) -> None:
-    """As that of a container that is made anew, with what the name led to."""
+def test_a_member_survives_a_change_of_its_host_name(tmp_path: Path) -> None:
+    """This happens when a container is recreated and its old name no longer resolves."""
     with Cluster(Dqlite(), size=1, directory=tmp_path) as cluster:
         (server,) = cluster.members
         for name in ("first", "second"):

@@ -1,4 +1,4 @@
-"""Locks and elections of three server processes: etcdctl, gRPC and JSON in one line, and kills."""
+"""Locks and elections on three real servers, through etcdctl, gRPC and JSON, with kills."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def in_line(member: ServerProcess, name: bytes, count: int) -> list[bytes]:
     return eventually(enough, f"{count} stand in line for {name!r}")
 
 
-def test_etcdctl_and_the_service_stand_in_one_line(cluster: Cluster) -> None:
+def test_etcdctl_and_the_lock_service_share_one_queue(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.members
     n2.client.grant(600, 0x10)
     with (
@@ -85,7 +85,7 @@ def test_etcdctl_and_the_service_stand_in_one_line(cluster: Cluster) -> None:
             last.until(line[2].decode())
 
 
-def test_etcdctl_runs_a_command_under_the_lock_and_gives_it_back(cluster: Cluster) -> None:
+def test_etcdctl_runs_a_command_under_the_lock_and_releases_it(cluster: Cluster) -> None:
     n1, n2, _ = cluster.members
     n2.client.put(b"counted", b"0")
 
@@ -101,7 +101,7 @@ def test_etcdctl_runs_a_command_under_the_lock_and_gives_it_back(cluster: Cluste
     assert keys_of(n1, b"counting") == []
 
 
-def test_the_lock_of_a_killed_holder_goes_to_the_next_after_its_ttl(cluster: Cluster) -> None:
+def test_the_lock_of_a_killed_holder_passes_on_after_its_ttl(cluster: Cluster) -> None:
     n1, n2, _ = cluster.members
     n2.client.grant(600, 0x21)
     with LockClient(n2.address.client) as client:
@@ -117,7 +117,7 @@ def test_the_lock_of_a_killed_holder_goes_to_the_next_after_its_ttl(cluster: Clu
         client.unlock(b"left/21")
 
 
-def test_locks_and_elections_outlive_the_leader(cluster: Cluster) -> None:
+def test_locks_and_elections_survive_a_leader_kill(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     one, two = (member for member in cluster.members if member is not leader)
     one.client.grant(600, 0x31)
@@ -138,7 +138,7 @@ def test_locks_and_elections_outlive_the_leader(cluster: Cluster) -> None:
         assert next(told).value == b"first"
         leader.kill()
         cluster.wait_leader([one, two])
-        # The holder renews on; nobody is let in because a leader went.
+        # The holder keeps renewing, so the failover does not release the lock.
         assert keys_of(one, b"over")[1] == b"over/32"
         assert not waiting.done()
         assert not candidate.done()
@@ -156,7 +156,7 @@ def test_locks_and_elections_outlive_the_leader(cluster: Cluster) -> None:
             assert returned.lock(b"over", 0x32).key == b"over/32"
 
 
-def test_the_next_holder_gets_the_lock_of_one_who_dies_with_the_leader(cluster: Cluster) -> None:
+def test_the_lock_passes_on_if_its_holder_dies_with_the_leader(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     one, _ = (member for member in cluster.members if member is not leader)
     one.client.grant(600, 0x41)
@@ -189,7 +189,7 @@ def test_elect_prints_each_leader_to_a_listener(cluster: Cluster) -> None:
             listener.until("p2")
 
 
-def test_who_cancels_leaves_the_line_at_once(cluster: Cluster) -> None:
+def test_a_cancelled_waiter_leaves_the_queue_immediately(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.members
     for lease in (0x51, 0x52, 0x53):
         n1.client.grant(600, lease)
@@ -208,7 +208,7 @@ def test_who_cancels_leaves_the_line_at_once(cluster: Cluster) -> None:
         assert later.result(20).key == b"given-up/53"
 
 
-def test_who_waits_with_a_lease_that_ends_is_told(cluster: Cluster) -> None:
+def test_a_waiter_whose_lease_ends_gets_session_expired(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.members
     for lease in (0x58, 0x59):
         n1.client.grant(600, lease)
@@ -222,7 +222,7 @@ def test_who_waits_with_a_lease_that_ends_is_told(cluster: Cluster) -> None:
             waiting.result(20)
 
 
-def test_a_lock_is_taken_and_waited_for_in_json(cluster: Cluster) -> None:
+def test_locks_work_through_the_json_gateway(cluster: Cluster) -> None:
     n1, n2, n3 = cluster.members
     for lease in (0x61, 0x62):
         n1.client.grant(600, lease)
@@ -240,7 +240,7 @@ def test_a_lock_is_taken_and_waited_for_in_json(cluster: Cluster) -> None:
         assert second.result(20) == b"json/62"
 
 
-def test_a_client_that_goes_away_in_json_leaves_the_line(cluster: Cluster) -> None:
+def test_a_disconnected_json_client_leaves_the_queue(cluster: Cluster) -> None:
     n1, n2, _ = cluster.members
     for lease in (0x71, 0x72):
         n1.client.grant(600, lease)

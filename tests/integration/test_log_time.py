@@ -1,4 +1,4 @@
-"""The time of the log's last write tells operators which survivor is the most recent."""
+"""The log's modification time shows operators which survivor has the most recent data."""
 
 from __future__ import annotations
 

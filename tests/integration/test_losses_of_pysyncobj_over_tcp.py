@@ -1,4 +1,4 @@
-"""The loss P1 of pysyncobj (docs/decisions/0001) with servers, files, TCP and real time: P1b."""
+"""pysyncobj's data loss P1 (docs/decisions/0001), retried on real servers over TCP as P1b."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.kit.workload import assert_same_hash
 pytestmark = pytest.mark.process
 
 WRITES = 300
-VALUE_BYTES = 20_000  # the others' state is some megabytes: a snapshot of many chunks
+VALUE_BYTES = 20_000  # makes the snapshot several megabytes, in many chunks
 OFTEN = Options(snapshot_count=20)
 
 
 class Waiting:
-    """A put whose outcome is not known yet."""
+    """A put in a background thread, whose outcome is not known yet."""
 
     def __init__(self, member: ServerProcess, key: bytes) -> None:
         self.key = key
@@ -39,11 +39,11 @@ class Waiting:
         self._thread.join()
 
 
-def test_p1b_an_old_leader_that_gets_a_snapshot_has_acknowledged_nothing_that_is_lost() -> None:
-    """There: after the partition the old leader reports success for its own two writes on the
-    first chunk, applies them, and loses them: five runs of five.
+def test_p1b_a_deposed_leader_that_gets_a_snapshot_acknowledges_no_lost_write() -> None:
+    """Every member must have every write that was acknowledged.
 
-    Here: what a client was told is what every member has.
+    In pysyncobj, the old leader acknowledges its own two writes when the first snapshot chunk
+    arrives after the partition, applies them, and then loses them, in five of five runs.
     """
     with Cluster(under_test(), proxied=True, options=OFTEN) as cluster:
         cluster.start()

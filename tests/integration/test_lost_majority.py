@@ -1,4 +1,4 @@
-"""Two of three servers are gone for good: the third goes on as a cluster of its own."""
+"""Two of three servers are permanently lost, and the third is reset to a new cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.process
 
 PREFIX = b"acknowledged/"
 BEGUN = "grpc_server_started_total"
-STEPS = 6  # files that a reset replaces
+STEPS = 6  # the number of files that a reset replaces
 
 
 def reset(member: ServerProcess, **environment: str) -> tuple[int, str]:
@@ -34,7 +34,7 @@ def reset(member: ServerProcess, **environment: str) -> tuple[int, str]:
 
 
 def assert_has_its_part(told: Told, client: EtcdClient, revision: int) -> None:
-    """Check that nothing is missing of what was acknowledged up to the end of the member's log."""
+    """Assert that the member has every acknowledged write up to the end of its log."""
     last = client.revision()
     assert last >= revision
     found = read_all(client, PREFIX, serializable=False)
@@ -44,14 +44,15 @@ def assert_has_its_part(told: Told, client: EtcdClient, revision: int) -> None:
 
 
 def lose_two(cluster: Cluster) -> tuple[ServerProcess, Told, int]:
-    """Kill two of three under writes; return the third, stopped, and the revision it was at."""
+    """Kill two of three members under writes; return the stopped third, writes and revision."""
     survivor, *lost = cluster.members
     with Writers(cluster, PREFIX) as writers:
         writers.wait_for(300)
         for member in lost:
             member.kill()
     revision = survivor.client.revision(serializable=True)
-    survivor.wait_log(b"--cluster-reset")  # it says what to do, as `member remove` can not work
+    # The log names the remedy, since `member remove` cannot work.
+    survivor.wait_log(b"--cluster-reset")
     assert b"member remove" not in survivor.log()
     answer = ask(survivor.address.client, "/leader")
     assert (answer.status, answer.error) == (503, "there is no leader at the moment")
@@ -59,7 +60,7 @@ def lose_two(cluster: Cluster) -> tuple[ServerProcess, Told, int]:
     return survivor, writers.told, revision
 
 
-def test_a_survivor_keeps_its_writes_and_old_members_join_it_anew() -> None:
+def test_a_survivor_keeps_its_writes_and_old_members_rejoin_as_new_ones() -> None:
     with Cluster(size=3) as cluster:
         cluster.start()
         survivor, told, revision = lose_two(cluster)
@@ -125,13 +126,13 @@ def test_force_new_cluster_serves_and_happens_once() -> None:
         lost = cluster.members[1]
         lost.address.data_dir.rename(lost.address.directory / "aside")
         lost.start()
-        survivor.restart()  # as a service that still has the flag
+        survivor.restart()  # like a service whose unit file still has the flag
         assert b"leave the flag out" in survivor.log()
         assert len(survivor.client.members().members) == 2
         assert survivor.client.status().header.cluster_id == cluster_id
 
 
-def test_nothing_is_reset_while_a_majority_is_there() -> None:
+def test_a_reset_is_refused_while_a_majority_is_reachable() -> None:
     with Cluster(size=3) as cluster:
         cluster.start()
         first, second, third = cluster.members
@@ -153,7 +154,7 @@ def test_nothing_is_reset_while_a_majority_is_there() -> None:
         assert "only voter" in printed
 
 
-def test_a_removal_that_never_got_a_majority_does_not_stand_in_the_way() -> None:
+def test_an_uncommitted_removal_does_not_block_a_reset() -> None:
     with Cluster(size=2) as cluster:
         cluster.start()
         survivor, lost = cluster.members
@@ -161,7 +162,7 @@ def test_a_removal_that_never_got_a_majority_does_not_stand_in_the_way() -> None
         survivor.client.put(b"k", b"v")
         gone = named(survivor, lost.name)
         lost.kill()
-        with pytest.raises(Refused):  # it is in the survivor's log, and can not be committed
+        with pytest.raises(Refused):  # the change is in the survivor's log but cannot commit
             survivor.client.call(rpc.MemberRemoveRequest(ID=gone))
         with pytest.raises(Refused, match="UNAVAILABLE: etcdserver: request timed out"):
             survivor.client.put(b"k", b"w")
@@ -175,7 +176,7 @@ def test_a_removal_that_never_got_a_majority_does_not_stand_in_the_way() -> None
         assert len(survivor.client.members().members) == 1
 
 
-def test_a_write_on_its_way_to_a_leader_that_dies_may_have_happened() -> None:
+def test_a_write_forwarded_to_a_dying_leader_has_an_unknown_outcome() -> None:
     with Cluster(size=2) as cluster:
         cluster.start()
         leader = cluster.wait_leader()

@@ -1,4 +1,4 @@
-"""Members are added, changed, promoted and removed by calls, and refused in etcd's words."""
+"""Membership calls on real servers, including their refusals with etcd's messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 NOBODY = "http://127.0.0.1:9"
 NOBODY_ELSE = "http://127.0.0.1:10"
 NOBODY_AT_ALL = "http://127.0.0.1:11"
-PATIENT_MS = 5_000  # a leader that hears nobody goes on for so long
+PATIENT_MS = 5_000  # how long a leader without followers stays the leader
 SOON_S = 0.5
 TWO_LEARNERS = Options(extra=("--max-learners=2",))
 
@@ -57,7 +57,7 @@ def test_a_member_is_added_moved_and_removed(cluster: Cluster) -> None:
     assert sorted(one.name for one in left.members) == ["n1", "n2"]
 
 
-def test_what_can_not_be_added_or_promoted_is_refused(cluster: Cluster) -> None:
+def test_invalid_adds_and_promotions_are_refused(cluster: Cluster) -> None:
     first = cluster.members[0]
     taken = list(first.client.members().members[0].peerURLs)
     client, add, promote = first.client, rpc.MemberAddRequest, rpc.MemberPromoteRequest
@@ -81,7 +81,7 @@ def test_what_can_not_be_added_or_promoted_is_refused(cluster: Cluster) -> None:
         client.call(rpc.MemberRemoveRequest(ID=learner))
 
 
-def test_a_leadership_that_nobody_takes_is_told_and_then_missed(cluster: Cluster) -> None:
+def test_a_transfer_to_a_paused_member_times_out_and_leaves_no_leader(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     (other,) = (member for member in cluster.members if member is not leader)
     move = rpc.MoveLeaderRequest(targetID=id_of(other))
@@ -102,7 +102,7 @@ def test_a_leadership_that_nobody_takes_is_told_and_then_missed(cluster: Cluster
     cluster.wait_leader()
 
 
-def test_the_last_voter_stays_and_a_learner_serves_little_until_it_is_promoted() -> None:
+def test_the_last_voter_cannot_be_removed_and_a_learner_serves_few_calls() -> None:
     with Cluster(size=2, options=TWO_LEARNERS) as cluster:
         first, second = cluster.members
         first.command = altered("leaves-learners", first.command)

@@ -1,4 +1,4 @@
-"""Every series of a real server moves when that happens which it counts."""
+"""Every metric of a real server changes when the event that it measures happens."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ OPTIONS = Options(
         "--quota-backend-bytes=1000000000",
     ),
 )
-# Seen from outside only by chance, because it lasts for milliseconds.
+# Tested elsewhere: these last only milliseconds, so a scrape would see them by chance.
 BRIEF = {
     "etcd_disk_defrag_inflight": "tests/api/test_call_timing.py",
     "etcd_server_snapshot_apply_in_progress_total": "tests/replica/test_replica_counters.py",
     "etcd_mvcc_db_open_read_transactions": "tests/sqlite/test_sqlite_readers.py",
 }
-# Seen on a server that saves by the clock.
+# Tested on a server with scheduled snapshots.
 SCHEDULED = dict.fromkeys(
     (
         "dqlite_snapshot_last_success_timestamp_seconds",
@@ -56,12 +56,12 @@ SCHEDULED = dict.fromkeys(
     ),
     "tests/backup/test_schedule.py",
 )
-# Seen on a server whose backup destination fails.
+# Tested on a server whose backup destination fails.
 OF_BACKUPS = dict.fromkeys(
     (name for name in METRIC_FAMILIES if name.startswith("dqlite_backup_")),
     "tests/status/test_backup_monitoring.py",
 )
-# Seen on a server whose disk has changed a bit.
+# Tested on a server with a damaged page.
 DAMAGED = dict.fromkeys(
     (
         "dqlite_pages_checked_total",
@@ -71,7 +71,7 @@ DAMAGED = dict.fromkeys(
     ),
     "tests/integration/test_damaged_page.py",
 )
-# Shown by a witness alone.
+# Exported only by a witness.
 OF_WITNESSES = dict.fromkeys(
     ("dqlite_witness_covers_servers", "dqlite_witness_log_entries"),
     "tests/integration/test_witness.py",
@@ -111,7 +111,9 @@ def follower(cluster: Cluster, leader: ServerProcess) -> ServerProcess:
     return next(member for member in cluster.members if member is not leader)
 
 
-def test_who_a_member_is(cluster: Cluster, leader: ServerProcess, follower: ServerProcess) -> None:
+def test_identity_and_role_metrics(
+    cluster: Cluster, leader: ServerProcess, follower: ServerProcess
+) -> None:
     lead, follow = scrape(leader), scrape(follower)
     member_id = f"{leader.client.status().header.member_id:x}"
     is_shown(lead, "etcd_server_id", server_id=member_id)
@@ -138,7 +140,7 @@ def test_who_a_member_is(cluster: Cluster, leader: ServerProcess, follower: Serv
     MOVED.update((promoted, "etcd_network_known_peers", "os_fd_limit"))
 
 
-def test_requests(leader: ServerProcess, follower: ServerProcess) -> None:
+def test_request_metrics(leader: ServerProcess, follower: ServerProcess) -> None:
     before, there = scrape(leader), scrape(follower)
     client = leader.client
     for number in range(20):
@@ -148,7 +150,8 @@ def test_requests(leader: ServerProcess, follower: ServerProcess) -> None:
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=b"requests/t", value=b"v"))
     read = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"requests/t"))
     client.txn(rpc.TxnRequest(success=[put, read]))
-    client.txn(rpc.TxnRequest(success=[put]))  # one operation is no transaction to etcd
+    # etcd does not count a single operation as a transaction.
+    client.txn(rpc.TxnRequest(success=[put]))
     now = moved(leader, before, *OF_REQUESTS)
 
     def more(scraped: Scrape, earlier: Scrape, name: str) -> float:
@@ -175,7 +178,7 @@ def test_a_refused_call_is_counted_by_its_code(leader: ServerProcess) -> None:
     assert before.of("grpc_server_handled_total", **refused) == 0
 
 
-def test_databases_beside_the_keys(leader: ServerProcess) -> None:
+def test_user_database_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     with closing(SqlClient(leader.address.client)) as client:
         client.call("CreateDatabase", CreateDatabaseRequest(name="counted"))
@@ -184,7 +187,7 @@ def test_databases_beside_the_keys(leader: ServerProcess) -> None:
         client.call("DropDatabase", DropDatabaseRequest(name="counted"))
 
 
-def test_disk_space(leader: ServerProcess) -> None:
+def test_disk_space_metrics(leader: ServerProcess) -> None:
     kinds = ("keys_floor", "sql_floor", "available", "free", "size")
     names = [f"dqlite_disk_{kind}_bytes" for kind in kinds]
     keys_floor, sql_floor, available, free, size = map(scrape(leader).value, names)
@@ -194,7 +197,7 @@ def test_disk_space(leader: ServerProcess) -> None:
     MOVED.update(names)
 
 
-def test_watching(leader: ServerProcess) -> None:
+def test_watch_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     watches = {"grpc_service": "etcdserverpb.Watch", "grpc_type": "bidi_stream"}
     with leader.client.watch() as watch:
@@ -217,13 +220,13 @@ def test_watching(leader: ServerProcess) -> None:
     )
 
 
-def test_a_watcher_that_does_not_read(leader: ServerProcess) -> None:
+def test_metrics_of_a_stalled_watcher(leader: ServerProcess) -> None:
     before = scrape(leader)
     with leader.client.watch() as watch:
         create = rpc.WatchCreateRequest(key=b"unread")
         watch.send(rpc.WatchRequest(create_request=create))
         assert next(watch).created
-        # gRPC's library takes what the windows allow, whether or not anybody reads.
+        # The gRPC library buffers up to its flow control windows, even if the test does not read.
         for _ in range(40):
             leader.client.put(b"unread", bytes(500_000))
         moved(
@@ -236,7 +239,7 @@ def test_a_watcher_that_does_not_read(leader: ServerProcess) -> None:
     leader.client.delete(b"unread")
 
 
-def test_leases(leader: ServerProcess) -> None:
+def test_lease_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     kept = leader.client.grant(60).ID
     moved(leader, before, "dqlite_leases")
@@ -256,7 +259,7 @@ def test_leases(leader: ServerProcess) -> None:
     eventually(lambda: scrape(leader).value("etcd_debugging_lease_revoked_total") == 2, "both over")
 
 
-def test_upkeep(leader: ServerProcess) -> None:
+def test_maintenance_and_health_metrics(leader: ServerProcess) -> None:
     before, client = scrape(leader), leader.client
     for number in range(250):  # beyond --snapshot-count
         client.put(b"upkeep", b"%d" % number)
@@ -304,7 +307,7 @@ def _snapshot(address: str) -> Iterator[bytes]:
             yield piece.blob
 
 
-def test_users(leader: ServerProcess) -> None:
+def test_the_auth_revision_metric(leader: ServerProcess) -> None:
     before = scrape(leader)
     leader.client.raw(
         "/etcdserverpb.Auth/RoleAdd", rpc.AuthRoleAddRequest(name="r").SerializeToString()
@@ -312,7 +315,7 @@ def test_users(leader: ServerProcess) -> None:
     moved(leader, before, "etcd_debugging_auth_revision")
 
 
-def test_connections(leader: ServerProcess) -> None:
+def test_connection_metrics(leader: ServerProcess) -> None:
     before = scrape(leader)
     with EtcdClient(leader.address.client)._channel as channel:
         grpc.channel_ready_future(channel).result(10)
@@ -323,13 +326,13 @@ def test_connections(leader: ServerProcess) -> None:
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\x00\x00\x00\x06\x00\x00\x00\x00\x07"
         )
         broken.settimeout(10)
-        while broken.recv(4096):  # a PING on a stream and of no length: the server hangs up
+        while broken.recv(4096):  # the server closes after this malformed PING
             continue
     moved(leader, before, "dqlite_client_connections_ended_total")
 
 
-def test_a_client_that_takes_no_answers(leader: ServerProcess) -> None:
-    """See also tests/abuse/test_untaken_answers.py."""
+def test_backpressure_metrics_of_a_client_that_does_not_read(leader: ServerProcess) -> None:
+    """tests/abuse has the tests of the limits that cause this backpressure."""
     before = scrape(leader)
     leader.client.put(BIG_KEY, bytes(1_400_000))
     with RawConnection(leader.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as connection:
@@ -339,13 +342,13 @@ def test_a_client_that_takes_no_answers(leader: ServerProcess) -> None:
         moved(leader, before, "dqlite_client_unsent_bytes", "dqlite_client_held_back_total")
 
 
-def test_a_leader_that_stood_still_sends_its_heartbeats_late(leader: ServerProcess) -> None:
+def test_a_paused_leader_counts_late_heartbeats(leader: ServerProcess) -> None:
     before = scrape(leader)
     leader.stand_still(0.4)  # less than an election timeout
     moved(leader, before, "etcd_server_heartbeat_send_failures_total")
 
 
-def test_a_quorum_that_is_lost(cluster: Cluster, leader: ServerProcess) -> None:
+def test_metrics_of_a_lost_quorum(cluster: Cluster, leader: ServerProcess) -> None:
     before = scrape(leader)
     others = [member for member in cluster.members if member is not leader]
     for member in others:
@@ -372,7 +375,7 @@ def test_a_quorum_that_is_lost(cluster: Cluster, leader: ServerProcess) -> None:
     cluster.wait_leader()
 
 
-def test_a_member_that_dies_and_comes_back_needs_a_snapshot(
+def test_peer_and_snapshot_metrics_of_a_member_that_fails_and_returns(
     cluster: Cluster, leader: ServerProcess, follower: ServerProcess
 ) -> None:
     before = scrape(leader)
@@ -385,7 +388,7 @@ def test_a_member_that_dies_and_comes_back_needs_a_snapshot(
         "etcd_network_peer_sent_failures_total",
         "etcd_network_peer_received_failures_total",
     )
-    for number in range(350):  # far beyond what a trim leaves
+    for number in range(350):  # far more than the log retains
         leader.client.put(b"large/%d" % (number % 250), urandom(60_000 if number < 250 else 1))
     assert cluster.proxy is not None
     cluster.proxy.delay(leader.name, follower.name, 0.05)  # so that the snapshot takes seconds
@@ -418,7 +421,7 @@ def _on_its_way(leader: ServerProcess) -> float:
     return scrape(leader).of("etcd_network_snapshot_send_inflights_total")
 
 
-def test_a_leader_that_dies(cluster: Cluster, leader: ServerProcess) -> None:
+def test_a_leader_change_is_counted(cluster: Cluster, leader: ServerProcess) -> None:
     other = next(member for member in cluster.members if member is not leader)
     before = scrape(other)
     leader.kill()
@@ -429,7 +432,7 @@ def test_a_leader_that_dies(cluster: Cluster, leader: ServerProcess) -> None:
     cluster.wait_leader()
 
 
-def test_handshakes_that_fail(tmp_path) -> None:
+def test_tls_handshake_and_expiry_metrics(tmp_path) -> None:
     options = Options(extra=("--auto-tls",))
     with Cluster(Dqlite(), size=1, options=options, directory=tmp_path) as secure:
         (server,) = secure.members
@@ -448,7 +451,7 @@ def test_handshakes_that_fail(tmp_path) -> None:
         MOVED.add(expiry)
 
 
-def test_every_series_has_been_seen_to_move(request: pytest.FixtureRequest) -> None:
+def test_every_series_is_covered_by_a_test(request: pytest.FixtureRequest) -> None:
     others = {item for item in request.session.items if item.module is request.module}
     if len(others) < 15:
         not_applicable("only when all tests of this file run")

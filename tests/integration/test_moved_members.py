@@ -1,4 +1,4 @@
-"""Members come back at other addresses, or after they were removed, and the cluster goes on."""
+"""Members that restart at other addresses, or after their removal."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def move(cluster: Cluster, *members: ServerProcess, product: Product = TODAYS) -> None:
-    """Let members have other peer ports from their next start on."""
+    """Give members new peer ports for their next start."""
     ports = free_ports()
     for member in members:
         port = next(ports)
@@ -43,7 +43,7 @@ def listed(cluster: Cluster, member: ServerProcess) -> list[str]:
     return next(list(one.peerURLs) for one in members if one.name == member.name)
 
 
-def test_a_member_that_moved_goes_on_and_is_listed_at_its_new_address(cluster: Cluster) -> None:
+def test_a_moved_member_rejoins_and_is_listed_at_its_new_address(cluster: Cluster) -> None:
     moved = cluster.members[2]
     moved.kill()
     move(cluster, moved)
@@ -53,7 +53,7 @@ def test_a_member_that_moved_goes_on_and_is_listed_at_its_new_address(cluster: C
     cluster.wait_level()
 
 
-def test_what_was_changed_by_hand_stands_when_a_member_starts_as_before(cluster: Cluster) -> None:
+def test_a_member_update_survives_a_restart_with_unchanged_flags(cluster: Cluster) -> None:
     member = cluster.members[2]
     urls = [peer_url(member), peer_url(member).replace("127.0.0.1", "localhost")]
     client = cluster.members[0].client
@@ -63,7 +63,7 @@ def test_what_was_changed_by_hand_stands_when_a_member_starts_as_before(cluster:
     assert listed(cluster, member) == urls
 
 
-def test_members_that_all_moved_find_each_other_by_addresses_given_once(cluster: Cluster) -> None:
+def test_members_that_all_moved_reconnect_through_initial_cluster(cluster: Cluster) -> None:
     cluster.members[0].client.put(b"k", b"v")
     for member in cluster.members:
         member.kill()
@@ -82,7 +82,9 @@ def test_members_that_all_moved_find_each_other_by_addresses_given_once(cluster:
         assert member.client.get(b"k") == b"v"
 
 
-def test_who_waits_for_others_names_them_and_says_what_to_do(cluster: Cluster) -> None:
+def test_a_member_without_a_quorum_logs_the_missing_members_and_the_remedy(
+    cluster: Cluster,
+) -> None:
     for member in cluster.members:
         member.kill()
     first, second, _ = cluster.members
@@ -103,7 +105,7 @@ def id_in(log: str, name: str) -> str:
     return log.split(f"{name} (")[1].split(")")[0]
 
 
-def test_a_member_that_was_removed_while_it_was_off_says_so_and_ends(cluster: Cluster) -> None:
+def test_a_member_removed_while_it_was_down_exits_with_the_reason(cluster: Cluster) -> None:
     gone = cluster.members[2]
     member_id = gone.client.status().header.member_id
     gone.kill()
@@ -116,7 +118,7 @@ def test_a_member_that_was_removed_while_it_was_off_says_so_and_ends(cluster: Cl
     assert f"move {gone.address.data_dir} away" in log
 
 
-def test_a_lone_server_that_moved_can_grow() -> None:
+def test_a_single_server_that_moved_can_be_joined() -> None:
     with Cluster(Dqlite(), 2) as cluster:
         first, second = cluster.members
         first.start()
@@ -128,7 +130,7 @@ def test_a_lone_server_that_moved_can_grow() -> None:
         second.client.put(b"k", b"v")
 
 
-def test_a_member_that_moves_as_it_is_upgraded_is_found_by_released_ones() -> None:
+def test_released_members_find_a_member_that_moves_during_its_upgrade() -> None:
     released = released_server()
     with Cluster(released) as cluster:
         cluster.start()

@@ -1,4 +1,4 @@
-"""Requests that few clients ever make, to a real server."""
+"""Unusual and malformed requests to a real server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kit.users import UserClient, add_user, grant_role
 
 pytestmark = pytest.mark.process
 
-UNKNOWN = 9  # of every enum
+UNKNOWN = 9  # not a value of any enum
 TIMEOUT_S = 20.0
 
 
@@ -55,7 +55,7 @@ def client(member: ServerProcess) -> Iterator[UserClient]:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_it_is_refused_in_etcds_words(
+def test_invalid_requests_get_etcds_messages(
     client: UserClient, request_: Any, refusal: tuple[str, str]
 ) -> None:
     assert client.outcome(request_) == refusal
@@ -67,7 +67,7 @@ def call(
     message: bytes = b"",
     method: bytes = b"POST",
 ) -> str:
-    """Ask for a range by frames, and return the text of the refusal."""
+    """Send a Range call as raw HTTP/2 frames, and return the error message."""
     head = [(b":method", method), *h2.request_fields(b"/etcdserverpb.KV/Range", *fields)[1:]]
     with RawConnection(member.address.client_port) as stranger:
         stranger.send(h2.headers(1, head) + h2.data(1, message, end_stream=True))
@@ -76,12 +76,12 @@ def call(
     return dict(hpack.Decoder().decode(answer.payload))["grpc-message"]
 
 
-def test_a_version_that_is_no_text_is_refused(member: ServerProcess) -> None:
+def test_a_client_api_version_that_is_not_utf_8_is_refused(member: ServerProcess) -> None:
     told = call(member, (b"client-api-version", b"3.\xff"), message=h2.message(b""))
     assert told == "etcdserver: invalid client api version"
 
 
-def test_a_call_that_is_not_posted_is_refused(member: ServerProcess) -> None:
+def test_a_grpc_call_without_post_is_refused(member: ServerProcess) -> None:
     told = call(member, method=b"PUT")
     assert told == 'Received a HEADERS frame with :method "PUT" which should be POST'
 
@@ -93,7 +93,7 @@ def test_two_compressed_messages_in_one_are_refused(member: ServerProcess) -> No
     assert told == "grpc: failed to decompress the received message: more than one"
 
 
-def test_an_endless_object_is_refused_on_a_stream_in_json(member: ServerProcess) -> None:
+def test_an_oversized_object_on_a_json_stream_is_refused(member: ServerProcess) -> None:
     connection = http.client.HTTPConnection(member.address.client, timeout=TIMEOUT_S)
     with closing(connection):
         connection.request("POST", "/v3/watch", b'{"create_request": {"key": "' + b"A" * 5_000_000)
@@ -101,22 +101,24 @@ def test_an_endless_object_is_refused_on_a_stream_in_json(member: ServerProcess)
     assert re.fullmatch(r"an object has more than \d+ bytes", told["message"])
 
 
-def test_a_watch_from_before_the_beginning_is_compacted(member: ServerProcess) -> None:
+def test_a_watch_from_a_negative_revision_is_compacted(member: ServerProcess) -> None:
     with member.client.watch() as watch:
         answer = watch.watch_key(b"k", start_revision=-1)
     assert (answer.watch_id, answer.canceled) == (-1, True)
     assert answer.cancel_reason == "etcdserver: mvcc: required revision has been compacted"
 
 
-def test_users_count_only_once_root_has_its_role(client: UserClient) -> None:
+def test_auth_enable_requires_root_to_have_the_root_role(client: UserClient) -> None:
     client.call(rpc.AuthUserAddRequest(name="root", password="secret"))
     with pytest.raises(Refused, match="root user does not have root role"):
         client.call(rpc.AuthEnableRequest())
     client.call(rpc.AuthUserDeleteRequest(name="root"))
 
 
-def test_a_hash_is_taken_for_a_new_password_but_not_for_a_new_user(client: UserClient) -> None:
-    """So does etcd 3.5.1."""
+def test_a_hashed_password_works_for_a_password_change_but_not_for_user_add(
+    client: UserClient,
+) -> None:
+    """etcd 3.5.1 behaves the same way."""
     hashed = base64.b64encode(bcrypt.hashpw(b"secret", bcrypt.gensalt(4))).decode()
     client.call(add_user("root", hashedPassword=hashed))
     client.call(grant_role("root", "root"))

@@ -1,4 +1,4 @@
-"""Data directories that are older copies: who says what, who goes on, and the way out."""
+"""Members that restart on an older copy of their data directory, and their recovery."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.kit.products import Dqlite, Options
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
-# Patient, so that a busy machine does not elect leaders that the tests have not asked for.
+# Long timeouts, so that a busy machine does not cause unexpected elections.
 PATIENT = Options(heartbeat_ms=200, election_ms=2000)
 REFUSED = 1
-COMMITS_RECORDED = 80  # so many that a killed member finds some of them committed in its log
+COMMITS_RECORDED = 80  # enough that a killed member has recorded some as committed
 WAIT_S = 60.0
 
 
@@ -29,7 +29,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def _copy(member: ServerProcess) -> Path:
-    """Copy a data directory as it lies there, also while the server runs."""
+    """Copy a member's data directory, even while the server is running."""
     copy = member.address.directory / "copy"
     shutil.copytree(member.address.data_dir, copy)
     return copy
@@ -41,7 +41,7 @@ def _put_back(member: ServerProcess, copy: Path) -> None:
 
 
 def _last_words(member: ServerProcess) -> str:
-    """Return the line that a member ended with; it must be one, and the last."""
+    """Wait for a member to exit, and return its only error line, which must be the last."""
     assert member.wait_exit(WAIT_S) == REFUSED
     log = member.log().decode()
     assert "Traceback" not in log
@@ -51,7 +51,7 @@ def _last_words(member: ServerProcess) -> str:
 
 
 def _join_again(cluster: Cluster, member: ServerProcess, line: str) -> None:
-    """Do what ``line`` says, and find the member back among the voters with all data."""
+    """Follow the remedy in ``line``, and wait until the member is a voter with all data."""
     found = re.search(r"'dqlite-py (member remove [0-9a-f]+)'", line)
     assert found is not None, line
     healthy = next(other for other in cluster.members if other.running)
@@ -67,7 +67,7 @@ def _join_again(cluster: Cluster, member: ServerProcess, line: str) -> None:
     cluster.wait_level(WAIT_S)
 
 
-def test_a_member_on_an_older_copy_ends_with_one_line_and_the_way_out(cluster: Cluster) -> None:
+def test_a_member_on_an_older_copy_exits_with_a_one_line_remedy(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     victim = next(member for member in cluster.members if member is not leader)
     leader.client.put(b"before", b"1")
@@ -88,7 +88,7 @@ def test_a_member_on_an_older_copy_ends_with_one_line_and_the_way_out(cluster: C
     assert victim.client.get(b"k") == b"19"
 
 
-def test_a_member_that_knows_what_the_others_lost_ends_alone(cluster: Cluster) -> None:
+def test_a_member_with_entries_that_the_majority_lost_exits_alone(cluster: Cluster) -> None:
     knows, away, forgets = cluster.members
     knows.client.put(b"before", b"1")
     cluster.wait_level()
@@ -121,8 +121,10 @@ def test_a_member_that_knows_what_the_others_lost_ends_alone(cluster: Cluster) -
     assert knows.client.get(b"lost") is None
 
 
-def test_a_copy_started_beside_its_member_ends_nobody(cluster: Cluster, tmp_path: Path) -> None:
-    """Two processes with one id. Whichever the others answer, the older one finds out and ends."""
+def test_starting_a_copy_of_a_running_member_stops_no_member(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """Two processes share one member id. The one with older data detects that and exits."""
     leader = cluster.wait_leader()
     member = next(each for each in cluster.members if each is not leader)
     (address,) = addresses(1, tmp_path / "twin", proxied=False)

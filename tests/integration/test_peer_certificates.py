@@ -1,4 +1,4 @@
-"""What a joiner is told of a peer certificate that does not do."""
+"""The errors that a joiner reports for an unusable peer certificate."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="module")
 def cluster(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster of one that a second may join."""
+    """A single-member cluster with a second server that has not joined yet."""
     with secure_cluster(ca, tmp_path_factory.mktemp("cluster"), 2) as running:
         running.members[0].start()
         yield running
@@ -68,7 +68,7 @@ def other_but_trusting(ca: Authority, folder: Path) -> list[str]:
         ),
     ],
 )
-def test_a_joiner_says_why_its_peer_certificate_does_not_do(
+def test_a_joiner_explains_why_its_peer_certificate_is_unusable(
     cluster: Cluster,
     ca: Authority,
     tmp_path: Path,
@@ -93,7 +93,7 @@ def test_a_joiner_says_why_its_peer_certificate_does_not_do(
     assert len(cluster.members[0].client.members().members) == 1
 
 
-def test_the_joiner_is_let_in_once_its_certificate_does(cluster: Cluster) -> None:
+def test_the_joiner_is_admitted_with_a_valid_certificate(cluster: Cluster) -> None:
     joiner = cluster.members[1]
     joiner.start()
     cluster.wait_voters()

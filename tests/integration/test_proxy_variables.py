@@ -1,4 +1,4 @@
-"""Members are spoken to directly, whatever proxies the environment names."""
+"""Clients connect to members directly, ignoring proxy environment variables."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("client", ["command line", "blocking driver", "asyncio driver"])
-def test_no_proxy_is_asked(cluster: Cluster, client: str) -> None:
+def test_proxy_variables_are_ignored(cluster: Cluster, client: str) -> None:
     nobody = f"http://127.0.0.1:{next(free_ports())}"
     environ = {name: value for name, value in os.environ.items() if name.lower() != "no_proxy"}
     environ |= {one: nobody for name in NAMES for one in (name, name.upper())}

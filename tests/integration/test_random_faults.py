@@ -1,6 +1,6 @@
-"""Faults of every kind in a seeded order, under writers, readers and a watch.
+"""Faults of every kind in a seeded order, while clients write and read.
 
-``FAULTS=40 FAULT_SEED=7`` makes it longer or another run.
+``FAULTS=40`` makes the run longer, and ``FAULT_SEED=7`` selects another one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LINK_DELAY_S = 0.05
 
 
 class Faults:
-    """What can be done to a cluster that keeps, or gets back, a quorum."""
+    """Faults after which the cluster still has a quorum, or regains it."""
 
     def __init__(self, cluster: Cluster, writers: Writers, choose: random.Random) -> None:
         self._cluster = cluster
@@ -70,7 +70,7 @@ class Faults:
         self._cluster.heal()
 
     def cut_one_way(self, victim: ServerProcess) -> None:
-        """What the victim opens to one other member is reset and refused."""
+        """Reset and refuse the connections from the victim to one other member."""
         assert self._cluster.proxy is not None
         others = [member for member in self._cluster.members if member is not victim]
         self._cluster.proxy.cut(victim.name, self._choose.choice(others).name)
@@ -78,7 +78,7 @@ class Faults:
         self._cluster.heal()
 
     def slow_down(self, victim: ServerProcess) -> None:
-        """Everything to and from the victim is held back, the leader's heartbeats too."""
+        """Delay all traffic to and from the victim, including heartbeats."""
         assert self._cluster.proxy is not None
         for other in self._cluster.members:
             if other is not victim:
@@ -88,7 +88,7 @@ class Faults:
         self._cluster.heal()
 
 
-def test_nothing_is_lost_or_read_old_under_random_faults() -> None:
+def test_no_write_is_lost_and_no_read_is_stale_under_random_faults() -> None:
     choose = random.Random(SEED)
     with Cluster(under_test(), proxied=True, options=Options(snapshot_count=100)) as cluster:
         cluster.start()

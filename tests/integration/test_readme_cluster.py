@@ -1,4 +1,4 @@
-"""README's cluster, from its first start to the replacement of a dead machine, as typed there."""
+"""The README's cluster commands, from the first start to replacing a dead machine."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ SECTION = re.compile(r"\n## A cluster\n(.*?)\n## ", re.DOTALL)
 
 
 def commands() -> list[str]:
-    """Return the blocks of the section, in order."""
+    """Return the code blocks of the README's cluster section, in order."""
     found = SECTION.search((REPOSITORY / "README.md").read_text())
     assert found is not None
     return re.findall(r"```\n(.*?)```", found.group(1), re.DOTALL)
 
 
 def voters(machine: Machine, count: int) -> bool:
-    """Tell whether the cluster has so many members, and all of them vote."""
+    """Return whether the cluster has ``count`` members, all of them voters."""
     done = machine.run("dqlite-py member list -o json --endpoints http://10.0.0.1:2379")
     members = json.loads(done.stdout or "[]")
     return len(members) == count and not any(one["learner"] for one in members)
@@ -60,7 +60,7 @@ def test_the_cluster_of_the_readme_survives_the_loss_of_a_machine(tmp_path: Path
         fourth.serve(grow)
         fourth.wait_for()
         eventually(lambda: voters(first, 4), "four voters")
-        first.lose_disk()  # whoever was there from the start is as replaceable as the others
+        first.lose_disk()  # a founding member is as replaceable as the others
         first.serve(line(1))
         assert "member remove" in first.ended()
         got = second.run("etcdctl --endpoints 10.0.0.4:2379 get greeting")

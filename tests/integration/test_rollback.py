@@ -38,7 +38,7 @@ def save(member: ServerProcess, path: Path) -> Path:
     return path
 
 
-def test_a_cluster_goes_back_to_a_snapshot_and_the_other_server_rejoins(tmp_path: Path) -> None:
+def test_a_cluster_rolls_back_to_a_snapshot_and_the_other_server_rejoins(tmp_path: Path) -> None:
     with Cluster(size=2) as cluster:
         first, second = cluster.start().members
         first.client.put(POD, b"good")

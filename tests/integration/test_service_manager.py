@@ -1,4 +1,4 @@
-"""What systemd hears of a server, and what signals do to it."""
+"""A server's notifications to systemd, and its handling of signals."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HEARD_WITHIN_S = 20.0
 
 
 class Manager:
-    """Listens as systemd does."""
+    """A fake systemd that receives a server's sd_notify messages."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -40,7 +40,7 @@ class Manager:
         return dict(line.split("=", 1) for line in lines)  # type: ignore[misc]
 
     def until(self, name: str) -> dict[str, str]:
-        """Return the next message that says something of ``name``."""
+        """Return the next message that has the field ``name``."""
         deadline = time.monotonic() + HEARD_WITHIN_S
         while time.monotonic() < deadline:
             if name in (state := self.next()):
@@ -67,7 +67,7 @@ def managed(server: ServerProcess, address: str, **more: str) -> list[str]:
     return ["/usr/bin/env", *given, *server.command]
 
 
-def test_systemd_hears_that_a_server_is_ready_lives_reloads_and_stops(
+def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(
     cluster: Cluster, manager: Manager
 ) -> None:
     server = cluster.members[0]
@@ -87,21 +87,21 @@ def test_systemd_hears_that_a_server_is_ready_lives_reloads_and_stops(
     assert "READY" not in manager.until("STOPPING")
 
 
-def test_a_server_that_hangs_is_silent_to_its_watchdog(cluster: Cluster, manager: Manager) -> None:
+def test_a_hung_server_sends_no_watchdog_messages(cluster: Cluster, manager: Manager) -> None:
     server = cluster.members[0]
     server.start(command=managed(server, manager.address, WATCHDOG_USEC="200000"))
     manager.until("READY")
     server.pause()
     manager._socket.settimeout(1.0)
     with pytest.raises(TimeoutError):
-        for _ in range(100):  # what was said before
+        for _ in range(100):  # drain the earlier messages
             manager.next()
     server.resume()
     manager._socket.settimeout(HEARD_WITHIN_S)
     assert manager.until("WATCHDOG")
 
 
-def test_a_server_that_its_watchdog_ends_says_where_it_hung(cluster: Cluster) -> None:
+def test_a_server_killed_by_its_watchdog_logs_where_it_hung(cluster: Cluster) -> None:
     server = cluster.members[0]
     server.start()
     os.kill(server.pid, signal.SIGABRT)  # what systemd sends
@@ -109,7 +109,7 @@ def test_a_server_that_its_watchdog_ends_says_where_it_hung(cluster: Cluster) ->
     assert b"run_forever" in server.log() or b"runners.py" in server.log()
 
 
-def test_a_server_without_a_quorum_asks_for_time_and_says_why(
+def test_a_server_without_a_quorum_extends_its_start_timeout_with_a_status(
     cluster: Cluster, manager: Manager
 ) -> None:
     cluster.start()
@@ -126,7 +126,7 @@ def test_a_server_without_a_quorum_asks_for_time_and_says_why(
     assert manager.until("READY")
 
 
-def test_an_abstract_socket_is_told_and_one_that_is_gone_ends_nothing(cluster: Cluster) -> None:
+def test_an_abstract_notify_socket_works_and_losing_it_is_harmless(cluster: Cluster) -> None:
     server = cluster.members[0]
     address = f"@dqlite-py-test-{os.getpid()}"
     with closing(Manager(address)) as manager:
@@ -137,7 +137,7 @@ def test_an_abstract_socket_is_told_and_one_that_is_gone_ends_nothing(cluster: C
     assert server.terminate() == 0
 
 
-def test_a_reload_names_the_changed_settings_and_opens_the_log_anew(
+def test_a_reload_names_the_changed_settings_and_reopens_the_log(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     server = cluster.members[0]
@@ -154,7 +154,7 @@ def test_a_reload_names_the_changed_settings_and_opens_the_log_anew(
     moved = log.rename(tmp_path / "lines.old")
     os.kill(server.pid, signal.SIGHUP)
     server.wait_log(b"changed_since_start=snapshot-count")
-    # Each output gets the line in its turn, this file after stderr.
+    # The outputs are written in order, so this file gets the line after stderr.
     eventually(lambda: b"changed_since_start" in log.read_bytes(), "the line is in the new file")
     assert b"changed_since_start" not in moved.read_bytes()
     settings.write_text("snapshot-count: none\n")
@@ -163,7 +163,7 @@ def test_a_reload_names_the_changed_settings_and_opens_the_log_anew(
     server.client.put(b"k", b"v")
 
 
-def test_signals_without_a_meaning_are_ignored(cluster: Cluster) -> None:
+def test_unused_signals_are_ignored(cluster: Cluster) -> None:
     server = cluster.members[0]
     server.start()
     for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGPIPE):
@@ -172,23 +172,23 @@ def test_signals_without_a_meaning_are_ignored(cluster: Cluster) -> None:
     assert server.terminate() == 0
 
 
-def test_a_second_request_to_stop_ends_a_server_at_once(cluster: Cluster) -> None:
+def test_a_second_stop_signal_ends_a_server_immediately(cluster: Cluster) -> None:
     server = cluster.members[0]
     server.start()
     server.pause()
     server.process.terminate()
-    server.process.send_signal(signal.SIGINT)  # another one: the same would be told once
+    server.process.send_signal(signal.SIGINT)  # a repeated pending signal would be merged
     server.resume()
     assert server.wait_exit() in {-signal.SIGTERM, -signal.SIGINT}
     assert b"asked to stop again" in server.log()
 
 
-def test_a_server_ends_with_the_terminal_it_was_started_in(cluster: Cluster) -> None:
+def test_a_server_stops_when_its_terminal_closes(cluster: Cluster) -> None:
     server = cluster.members[0]
     ours, theirs = pty.openpty()
     shell = f"exec {' '.join(server.command)} 2> {server.address.directory}/log"
     server.address.directory.mkdir(parents=True)
-    # A session of its own whose first opened terminal becomes the controlling one.
+    # In a new session, the first terminal that is opened becomes the controlling one.
     process = subprocess.Popen(
         ["/bin/sh", "-c", f"exec < {os.ttyname(theirs)}; {shell}"],
         start_new_session=True,

@@ -1,4 +1,4 @@
-"""Watches and leases of clients whose member lives go on when the leader is killed."""
+"""Watches and leases on surviving members continue when the leader is killed."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_watch_on_a_survivor_sees_every_write_once_and_in_order(cluster: Clust
 
 
 def keep_alive(client: EtcdClient, lease_id: int) -> int:
-    """Renew once; return 0 as well while nobody leads, so that the caller tries again."""
+    """Renew a lease once; return its TTL, or 0 while there is no leader."""
     try:
         return int(client.keep_alive(lease_id, timeout_s=2.0).TTL)
     except (Refused, StopIteration):
@@ -99,7 +99,7 @@ def test_a_lease_renewed_through_a_follower_outlives_the_leader(cluster: Cluster
         assert client.get(b"leased", serializable=True) == b"v"
 
 
-def test_a_lease_left_alone_expires_after_a_failover_and_not_early(cluster: Cluster) -> None:
+def test_an_unrenewed_lease_expires_after_a_failover_and_not_early(cluster: Cluster) -> None:
     leader, others = leader_and_others(cluster)
     client = others[0].client
     lease_id = client.grant(LEASE_TTL_S).ID
@@ -116,5 +116,5 @@ def test_a_lease_left_alone_expires_after_a_failover_and_not_early(cluster: Clus
         )
         assert time.monotonic() - granted_s >= LEASE_TTL_S
     cluster.wait_leader()
-    assert client.revision() == before + 1  # both keys went in one revision
+    assert client.revision() == before + 1  # both keys were deleted in one revision
     assert lease_id not in client.leases()

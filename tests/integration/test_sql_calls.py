@@ -1,4 +1,4 @@
-"""The SQL service on a real server, as programs in other languages call it: every field counts."""
+"""The gRPC SQL service on a real server, as used from other languages, field by field."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ every_way = pytest.mark.parametrize("way", [execute, query, read, transact, tran
 
 
 @every_way
-def test_values_of_each_type_go_in_and_come_out(client: SqlClient, way: Way) -> None:
+def test_values_of_each_type_round_trip(client: SqlClient, way: Way) -> None:
     ask = partial(way, client)
     assert [plain(row) for row in ask(statement("SELECT ?, ?, ?, ?", VALUES))[1]] == [VALUES]
     named = dict(zip("abcd", VALUES, strict=True))
@@ -79,7 +79,7 @@ def test_values_of_each_type_go_in_and_come_out(client: SqlClient, way: Way) -> 
 
 
 @every_way
-def test_the_settings_of_its_connection_hold_for_a_call(client: SqlClient, way: Way) -> None:
+def test_connection_settings_apply_to_a_call(client: SqlClient, way: Way) -> None:
     for name in SWITCHES:
         for value in (True, False):
             connection = pb.Connection(**{name: value})
@@ -92,19 +92,21 @@ def test_the_settings_of_its_connection_hold_for_a_call(client: SqlClient, way: 
 
 
 @pytest.mark.parametrize("way", [execute, query])
-def test_a_call_ends_when_its_time_is_over(client: SqlClient, way: Way) -> None:
+def test_a_call_is_interrupted_at_its_timeout(client: SqlClient, way: Way) -> None:
     answer, _ = way(client, statement(ENDLESS), timeout_ms=50)
     assert answer.error.name == "SQLITE_INTERRUPT"
 
 
 @every_way
-def test_an_error_says_where_it_is(client: SqlClient, way: Way) -> None:
+def test_an_error_has_its_offset_in_the_statement(client: SqlClient, way: Way) -> None:
     answer, _ = way(client, statement("SELECT 1, price"))
     assert (answer.error.code, answer.error.name) == (1, "SQLITE_ERROR")
     assert (answer.error.message, answer.error.offset) == ("no such column: price", 10)
 
 
-def test_a_refused_statement_is_told_by_its_number_alone_or_for_all(client: SqlClient) -> None:
+def test_a_failed_statement_is_identified_by_its_index_with_and_without_each(
+    client: SqlClient,
+) -> None:
     said = ["INSERT INTO item(b) VALUES('x')", "INSERT INTO nowhere VALUES(1)"]
     answer = client.execute(NAME, *said)
     assert (answer.error.statement, answer.error.name) == (1, "SQLITE_ERROR")
@@ -116,7 +118,7 @@ def test_a_refused_statement_is_told_by_its_number_alone_or_for_all(client: SqlC
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b = 'x'") == [1]
 
 
-def test_a_write_can_rest_on_the_version_that_was_read(client: SqlClient) -> None:
+def test_a_write_can_be_conditional_on_the_database_version(client: SqlClient) -> None:
     seen, _ = read(client, statement("SELECT * FROM item"))
     insert = statement("INSERT INTO item(a) VALUES(?) RETURNING a", (0.5,))
     answer, _ = execute(client, insert, expected_version=seen.version)
@@ -125,7 +127,7 @@ def test_a_write_can_rest_on_the_version_that_was_read(client: SqlClient) -> Non
     assert answer.error.name == "SQLITE_BUSY_SNAPSHOT"
 
 
-def test_a_write_can_rest_on_the_tables_that_were_read(client: SqlClient) -> None:
+def test_a_write_can_be_conditional_on_the_tables_that_were_read(client: SqlClient) -> None:
     client.execute(NAME, "CREATE TABLE other(a)")
     seen, _ = read(client, statement("SELECT * FROM item"))
     reads = [pb.Read(version=seen.version, tables=["item"])]
@@ -154,7 +156,7 @@ def test_a_part_of_a_blob_is_written_in_a_transaction(client: SqlClient) -> None
     assert answer.columns[0].declared_type == "BLOB"
 
 
-def test_a_transaction_begins_once_and_first(client: SqlClient) -> None:
+def test_begin_must_be_the_first_request_and_cannot_be_repeated(client: SqlClient) -> None:
     begin = pb.TransactRequest(begin=pb.TransactRequest.Begin(database=NAME))
     execute = pb.TransactRequest(execute=statement("SELECT 1"))
     (early,) = client.transact(iter([execute]))
@@ -164,7 +166,7 @@ def test_a_transaction_begins_once_and_first(client: SqlClient) -> None:
     assert unharmed.result.rows
 
 
-def test_rows_come_packed_to_who_takes_them(client: SqlClient) -> None:
+def test_rows_are_packed_on_request(client: SqlClient) -> None:
     answer, _ = transact(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
     packed = answer.result.packed_rows
     assert [tuple(row) for piece in packed for row in unpackb(piece)] == [VALUES]
@@ -173,14 +175,14 @@ def test_rows_come_packed_to_who_takes_them(client: SqlClient) -> None:
 
 
 @pytest.mark.parametrize("way", [query, read])
-def test_a_reader_chooses_how_new_and_how_much(client: SqlClient, way: Way) -> None:
+def test_a_query_can_set_its_consistency_and_row_limit(client: SqlClient, way: Way) -> None:
     ten = ENDLESS.replace("FROM n)", "FROM n LIMIT 10)").replace("max(i)", "i")
     for consistency, staleness_ms in ((pb.BOUNDED, 1000), (pb.LOCAL, 0)):
         fields = {"consistency": consistency, "max_staleness_ms": staleness_ms, "max_rows": 3}
         assert [plain(row) for row in way(client, statement(ten), **fields)[1]] == [1, 2, 3]
 
 
-def test_a_database_is_made_with_its_limit(client: SqlClient) -> None:
+def test_a_database_is_created_with_its_quota(client: SqlClient) -> None:
     client.call("CreateDatabase", pb.CreateDatabaseRequest(name="small", quota_bytes=1 << 17))
     listed = client.call("ListDatabases", pb.ListDatabasesRequest()).databases
     assert {one.name: one.quota_bytes for one in listed}["small"] == 1 << 17
@@ -190,7 +192,7 @@ def test_a_database_is_made_with_its_limit(client: SqlClient) -> None:
 
 
 @pytest.mark.parametrize("way", [execute, transact])
-def test_the_runs_of_a_statement_are_counted_together_and_the_last_alone(
+def test_rows_affected_sums_all_parameter_sets_and_changes_counts_the_last(
     client: SqlClient, way: Way
 ) -> None:
     answer, _ = way(client, statement("INSERT INTO item(b) VALUES(?)", ("m",), ("n",)))
@@ -198,7 +200,7 @@ def test_the_runs_of_a_statement_are_counted_together_and_the_last_alone(
     assert (result.rows_affected, result.changes, result.total_changes) == (2, 1, 2)
 
 
-def test_databases_come_and_go_by_name(client: SqlClient) -> None:
+def test_databases_are_created_and_dropped_by_name(client: SqlClient) -> None:
     create = pb.CreateDatabaseRequest(name="brief")
     client.call("CreateDatabase", create)
     with pytest.raises(Refused, match="ALREADY_EXISTS"):
@@ -212,14 +214,14 @@ def test_databases_come_and_go_by_name(client: SqlClient) -> None:
     client.call("DropDatabase", pb.DropDatabaseRequest(name="brief", if_exists=True))
 
 
-def test_a_backup_is_a_file_of_sqlite_with_its_checksum(client: SqlClient) -> None:
+def test_a_backup_is_a_sqlite_file_with_its_checksum(client: SqlClient) -> None:
     pieces = list(client.stream("Backup", pb.BackupRequest(database=NAME)))
     data = b"".join(piece.data for piece in pieces)
     assert data.startswith(b"SQLite format 3\0")
     assert pieces[-1].sha256 == sha256(data).digest()
 
 
-def test_a_request_that_can_be_repeated_names_its_version(client: SqlClient) -> None:
+def test_an_idempotency_key_deduplicates_and_must_start_with_a_version(client: SqlClient) -> None:
     (listed,) = [
         one
         for one in client.call("ListDatabases", pb.ListDatabasesRequest()).databases
@@ -231,10 +233,11 @@ def test_a_request_that_can_be_repeated_names_its_version(client: SqlClient) -> 
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b = 'once'") == [1]
     with pytest.raises(Refused, match=r"INVALID_ARGUMENT: .*idempotency key"):
         client.execute(NAME, insert, idempotency_key="mine")
-    client.call("Interrupt", pb.InterruptRequest(database=NAME, idempotency_key=key))  # it is over
+    # The request has already finished.
+    client.call("Interrupt", pb.InterruptRequest(database=NAME, idempotency_key=key))
 
 
-def test_a_transaction_is_taken_back_by_its_client(client: SqlClient) -> None:
+def test_a_client_can_roll_back_its_transaction(client: SqlClient) -> None:
     insert = statement("INSERT INTO item(a) VALUES(0.25) RETURNING a")
     requests = [
         pb.TransactRequest(begin=pb.TransactRequest.Begin(database=NAME)),
@@ -247,14 +250,14 @@ def test_a_transaction_is_taken_back_by_its_client(client: SqlClient) -> None:
     assert client.query(NAME, "SELECT count(*) FROM item WHERE a = 0.25") == [0]
 
 
-def test_several_queries_see_one_state(client: SqlClient) -> None:
+def test_several_queries_see_one_snapshot(client: SqlClient) -> None:
     named = dict(zip("abcd", VALUES, strict=True))
     more = [statement("SELECT ?, ?, ?, ?", VALUES), statement("SELECT :a, :b, :c, :d", named)]
     answer, _ = read(client, statement("SELECT 1"), more=more)
     assert [[plain(row) for row in one.rows] for one in answer.more] == [[VALUES], [VALUES]]
 
 
-def test_a_transaction_whose_client_thinks_for_too_long_gives_way(client: SqlClient) -> None:
+def test_an_idle_transaction_is_aborted_for_another_writer(client: SqlClient) -> None:
     deleted = Event()
 
     def requests() -> Iterator[pb.TransactRequest]:
@@ -274,7 +277,7 @@ def test_a_transaction_whose_client_thinks_for_too_long_gives_way(client: SqlCli
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b IN ('y', 'z')") == [2]
 
 
-def test_who_reads_much_or_long_is_sent_to_the_call_that_answers_in_pieces(
+def test_read_refers_large_or_slow_queries_to_the_streaming_call(
     client: SqlClient,
 ) -> None:
     much = statement("SELECT zeroblob(3000000)")

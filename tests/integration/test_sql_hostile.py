@@ -1,4 +1,4 @@
-"""A real server beside hostile SQL: it stays small, serves etcd's keys, and stops when asked."""
+"""A real server under hostile SQL stays small, serves keys, and stops on request."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def attack(server: ServerProcess, seed: int, rounds: int) -> None:
     random = Random(seed)
     with closing(connect(server, f"app{seed}")) as connection:
         for sql in hostile_sql.SCHEMA:
-            with suppress(dqlite_py.OperationalError):  # others may have taken the memory
+            with suppress(dqlite_py.OperationalError):  # other clients may have used up the memory
                 connection.execute(sql)
         for _ in range(rounds):
             hostile = random.choice(list(hostile_sql.KINDS.values()))(random)
@@ -64,7 +64,7 @@ def attack(server: ServerProcess, seed: int, rounds: int) -> None:
     ("seed", "users", "rounds"),
     [(0, 3, 2), *(pytest.param(seed, 8, 15, marks=pytest.mark.long) for seed in (100, 200, 300))],
 )
-def test_keys_are_served_while_users_do_their_worst(
+def test_keys_are_served_while_users_send_hostile_sql(
     server: ServerProcess, seed: int, users: int, rounds: int
 ) -> None:
     client, value = server.client, b"v" * 200_000
@@ -84,7 +84,7 @@ def test_keys_are_served_while_users_do_their_worst(
 
 @pytest.mark.long
 def test_sigterm_ends_a_server_whose_statement_cannot_be_interrupted(server: ServerProcess) -> None:
-    """A function that is named in a ranking expression is called by FTS5 itself, unchecked."""
+    """FTS5 calls the function in a ranking expression directly, bypassing the server's checks."""
     sql = """SELECT rank FROM document('a') WHERE rank MATCH 'snippet(0, 1, 1, 1, 5)'"""
     with closing(connect(server, "app")) as connection:
         for setup in hostile_sql.SCHEMA:

@@ -1,4 +1,4 @@
-"""A statement that its client does not want any more ends, and others write again."""
+"""An interrupted or abandoned statement ends, so that other clients can write."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def interrupted(clients: list[SqlClient], key: str, running: Future[Any]) -> Any:
-    """Interrupt what runs under ``key`` until it has ended, for it may not run yet."""
+    """Interrupt the request with ``key`` repeatedly until it ends; it may not have begun yet."""
     request = pb.InterruptRequest(database=NAME, idempotency_key=key)
 
     def ended() -> bool:
@@ -75,7 +75,8 @@ def test_a_statement_of_a_transaction_is_interrupted(cluster: Cluster) -> None:
         with ThreadPoolExecutor(1) as thread:
             running = thread.submit(next, answers)
             if sql == "SELECT 1":
-                assert not running.result().HasField("error")  # the interruption was of the other
+                # The earlier interrupt does not carry over.
+                assert not running.result().HasField("error")
                 continue
             answer = interrupted(clients, "0:talk", running)
         assert (answer.error.message, answer.open) == ("interrupted", goes_on)
@@ -84,7 +85,7 @@ def test_a_statement_of_a_transaction_is_interrupted(cluster: Cluster) -> None:
         client.close()
 
 
-def test_a_request_whose_client_hangs_up_is_in_nobodys_way(cluster: Cluster) -> None:
+def test_a_request_whose_client_disconnects_does_not_block_other_writers(cluster: Cluster) -> None:
     request = pb.ExecuteRequest(
         database=NAME, statements=[statement(ENDLESS)], idempotency_key="0:gone"
     )

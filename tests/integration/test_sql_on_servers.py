@@ -1,4 +1,4 @@
-"""SQL on real servers: money under kills of the leader, permissions, and a backup."""
+"""SQL on real servers: bank transfers under leader kills, permissions, quotas and backups."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.kit.users import UserClient, found, grant
 pytestmark = pytest.mark.process
 
 ACCOUNTS, AMOUNT = 5, 100
-TRANSFERS = 25  # of each client
+TRANSFERS = 25  # per client
 KILLS = 2
 CREATE = pb.CreateDatabaseRequest(name="bank")
 CPU = "process_cpu_seconds_total"
@@ -39,7 +39,7 @@ def client_of(cluster: Cluster, number: int, token: str | None = None) -> SqlCli
 
 
 def transfer(clients: list[SqlClient], random: Random, name: str) -> None:
-    """Move money once, however often it must be asked for."""
+    """Make one transfer exactly once, retrying with an idempotency key."""
     source, target = random.sample(range(ACCOUNTS), 2)
     (newest,) = clients[0].call("ListDatabases", pb.ListDatabasesRequest()).databases
     for client in cycle(clients):
@@ -66,7 +66,8 @@ def test_no_transfer_is_lost_or_doubled_while_leaders_are_killed() -> None:
         first.execute(
             "bank",
             "CREATE TABLE accounts(id INTEGER PRIMARY KEY, amount INTEGER CHECK(amount >= 0))",
-            "CREATE TABLE transfers(name TEXT NOT NULL)",  # a doubled one would be seen
+            # No unique key, so a duplicate would show.
+            "CREATE TABLE transfers(name TEXT NOT NULL)",
             *(("INSERT INTO accounts VALUES(?, ?)", (n, AMOUNT)) for n in range(ACCOUNTS)),
         )
 
@@ -78,7 +79,7 @@ def test_no_transfer_is_lost_or_doubled_while_leaders_are_killed() -> None:
                     try:
                         transfer(clients, random, f"{number}/{serial}")
                         break
-                    except Refused as refused:  # of the question for the version
+                    except Refused as refused:  # from the ListDatabases call
                         assert refused.outcome_unknown, refused
 
         with ThreadPoolExecutor(4) as threads:
@@ -122,7 +123,7 @@ def test_a_backup_is_a_database_that_sqlite_opens(member: Cluster, tmp_path: Pat
         client.query("bank", "SELECT 1")
 
 
-def test_a_call_that_can_not_be_served_says_why(member: Cluster) -> None:
+def test_failed_calls_have_specific_status_codes(member: Cluster) -> None:
     client = client_of(member, 0)
     create = pb.CreateDatabaseRequest(name="again")
     client.call("CreateDatabase", create)
@@ -154,7 +155,7 @@ def test_a_database_above_a_new_quota_shrinks_but_does_not_grow(member: Cluster)
     assert not client.execute("large", insert).HasField("error")
 
 
-def test_an_index_on_the_keyspace_outlives_a_restart(member: Cluster, capsys: Any) -> None:
+def test_an_index_on_the_keyspace_survives_a_restart(member: Cluster, capsys: Any) -> None:
     (server,) = member.members
     url = f"dqlite://{server.address.client}/etcd"
     for number in range(30):
@@ -183,7 +184,7 @@ def test_an_index_on_the_keyspace_outlives_a_restart(member: Cluster, capsys: An
     assert capsys.readouterr().out.split()[-1] == "0"
 
 
-def test_a_client_that_leaves_its_transaction_is_not_waited_for(member: Cluster) -> None:
+def test_a_disconnect_releases_the_clients_transaction(member: Cluster) -> None:
     staying, leaving = client_of(member, 0), client_of(member, 0)
     staying.call("CreateDatabase", pb.CreateDatabaseRequest(name="shared"))
     staying.execute("shared", "CREATE TABLE t(a)")
@@ -201,7 +202,7 @@ def test_a_client_that_leaves_its_transaction_is_not_waited_for(member: Cluster)
     assert staying.query("shared", "SELECT a FROM t") == [2]
 
 
-def test_a_client_that_leaves_in_the_middle_of_a_statement_stops_it(member: Cluster) -> None:
+def test_a_disconnect_interrupts_the_clients_running_statement(member: Cluster) -> None:
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT max(x) FROM r"
     (server,) = member.members
     staying, leaving = client_of(member, 0), client_of(member, 0)
@@ -218,9 +219,9 @@ def test_a_client_that_leaves_in_the_middle_of_a_statement_stops_it(member: Clus
     assert b"Traceback" not in server.log()
 
 
-def test_who_may_write_the_key_of_a_database_may_write_it(member: Cluster) -> None:
+def test_permissions_on_the_key_of_a_database_control_access_to_it(member: Cluster) -> None:
     users = UserClient(member.members[0].address.client)
-    token = found(users)  # from here on everybody is asked
+    token = found(users)  # enables authentication
     root = client_of(member, 0, token)
     for name in ("apples", "other"):
         root.call("CreateDatabase", pb.CreateDatabaseRequest(name=name))

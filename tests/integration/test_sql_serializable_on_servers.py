@@ -1,4 +1,4 @@
-"""Clients that write what rests on their reads: refused only where that has been written since."""
+"""A write that depends on a read conflicts only if the table read has changed since."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ TABLES = ("doctor", "nurse")
 
 
 def on_call(client: SqlClient, table: str) -> tuple[int, pb.Read]:
-    """Return how many are on call, and what the client remembers of it."""
+    """Return the number of people on call, and the read on which a later write depends."""
     sql = f"SELECT count(*) FROM {table} WHERE on_call"
     answer = client.call("Read", pb.QueryRequest(database=NAME, statement=statement(sql)))
     return plain(answer.rows[0]), pb.Read(version=answer.version, tables=answer.tables.names)
 
 
-def test_nobody_is_left_if_two_go_home_at_once() -> None:
+def test_write_skew_is_prevented_per_table() -> None:
     with Cluster(size=1) as cluster, closing(SqlClient(cluster.start().endpoints[0])) as client:
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
         for table in TABLES:
@@ -43,7 +43,8 @@ def test_nobody_is_left_if_two_go_home_at_once() -> None:
         seen = {table: on_call(client, table) for table in TABLES}
         assert [number for number, _ in seen.values()] == [2, 2]
         assert leave("doctor", 1, seen["doctor"][1]) == 0
-        assert leave("nurse", 1, seen["nurse"][1]) == 0  # the other table is nothing to them
+        # The write to the other table is no conflict.
+        assert leave("nurse", 1, seen["nurse"][1]) == 0
         assert leave("doctor", 2, seen["doctor"][1]) == SQLITE_BUSY_SNAPSHOT
         assert leave("nurse", 2, seen["nurse"][1]) == SQLITE_BUSY_SNAPSHOT
         assert [on_call(client, table)[0] for table in TABLES] == [1, 1]

@@ -1,4 +1,4 @@
-"""What users with a part of the rights see of a database, on a real server."""
+"""A user with only write permission cannot read a database, on a real server."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NAME = "box"
 SHOWS_ROWS = ("SELECT a FROM t", "INSERT INTO t VALUES(3) RETURNING a", "PRAGMA table_info(t)")
 
 
-def test_who_may_only_write_sees_no_rows() -> None:
+def test_a_write_only_user_sees_no_rows() -> None:
     with Cluster(size=1) as cluster:
         (endpoint,) = cluster.start().endpoints
         with closing(SqlClient(endpoint)) as anybody:

@@ -1,4 +1,4 @@
-"""Members with different versions of SQLite never turn an index into "malformed"."""
+"""Members with different SQLite versions never report an index as malformed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def assert_sound(cluster: Cluster, rows: int) -> None:
-    """Each member finds each row by the index, and no problem."""
+    """Assert that every member passes the integrity check and finds rows through the index."""
     for member in cluster.members:
         with closing(SqlClient(member.address.client)) as client:
             assert client.query(NAME, "PRAGMA integrity_check") == ["ok"], member.name
@@ -38,7 +38,7 @@ def assert_sound(cluster: Cluster, rows: int) -> None:
                 assert client.query(NAME, BY_TEXT.format(row)) == [row], member.name
 
 
-def test_an_index_is_right_whoever_leads_and_whoever_is_asked(cluster: Cluster) -> None:
+def test_an_index_is_correct_with_any_leader_and_on_every_member(cluster: Cluster) -> None:
     first, second, _ = cluster.members
     with closing(SqlClient(first.address.client)) as client:
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
@@ -52,7 +52,7 @@ def test_an_index_is_right_whoever_leads_and_whoever_is_asked(cluster: Cluster) 
     exchange(cluster, second, TODAYS)
     cluster.wait_leader()
     rows = 60
-    assert_sound(cluster, rows)  # a newer one reads
+    assert_sound(cluster, rows)  # a newer SQLite reads an older one's index
     for leader in (second, first, second):
         cluster.let_lead(leader)
         with closing(SqlClient(leader.address.client)) as client:

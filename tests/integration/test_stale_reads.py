@@ -1,4 +1,4 @@
-"""A linearizable read never returns old data, wherever it is asked."""
+"""A linearizable read never returns stale data, on any member."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ PAUSES = 3
 
 
 def put_through(member: ServerProcess, readers: Readers, times: int) -> None:
-    """Write ``times`` times through a member that has a quorum; unknown outcomes are tried anew."""
+    """Write ``times`` times through a member with a quorum, retrying unknown outcomes."""
     for _ in range(times):
         eventually(lambda: readers.put(member.client) is None, "a put is acknowledged")
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_member_cut_off_from_the_others_answers_nothing_old(role: str) -> None:
+def test_a_partitioned_member_serves_no_stale_linearizable_read(role: str) -> None:
     with Cluster(under_test(), proxied=True) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
@@ -36,7 +36,7 @@ def test_a_member_cut_off_from_the_others_answers_nothing_old(role: str) -> None
         others[0].client.put(KEY, b"new")
         with pytest.raises(Refused):
             lonely.client.get(KEY, timeout_s=3.0)
-        # It serves, and says what it knows to those who do not mind.
+        # Serializable reads still work, and return the stale value.
         assert lonely.client.get(KEY, serializable=True) == b"old"
         with pytest.raises(Refused):
             lonely.client.put(KEY, b"lost", timeout_s=3.0)
@@ -46,7 +46,7 @@ def test_a_member_cut_off_from_the_others_answers_nothing_old(role: str) -> None
         assert lonely.client.get(KEY) in {b"new", b"lost"}  # the refused put's outcome is unknown
 
 
-def test_a_paused_leader_answers_nothing_old_when_it_goes_on() -> None:
+def test_a_paused_leader_serves_no_stale_read_when_it_resumes() -> None:
     with Cluster(under_test()) as cluster:
         cluster.start()
         with Readers(cluster.members) as readers:
@@ -55,7 +55,7 @@ def test_a_paused_leader_answers_nothing_old_when_it_goes_on() -> None:
                 others = [member for member in cluster.members if member is not old]
                 put_through(others[0], readers, 5)
                 readers.wait_answers(old)
-                old.pause()  # with reads under way, and more arriving while it stands still
+                old.pause()  # with reads in flight, and more arriving during the pause
                 try:
                     cluster.wait_leader(others)
                     put_through(others[0], readers, 20)
@@ -66,7 +66,7 @@ def test_a_paused_leader_answers_nothing_old_when_it_goes_on() -> None:
                 cluster.wait_leader()
 
 
-def test_reads_stay_fresh_while_a_member_is_cut_off_and_comes_back() -> None:
+def test_reads_stay_fresh_while_a_member_is_partitioned_and_returns() -> None:
     with Cluster(under_test(), proxied=True) as cluster:
         cluster.start()
         with Readers(cluster.members) as readers:

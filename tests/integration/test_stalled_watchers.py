@@ -1,6 +1,6 @@
 """A thousand watchers whose clients do not read, and fifty clients that write.
 
-``STALL_PUTS=5000`` makes it longer: memory must not follow.
+``STALL_PUTS=5000`` makes the run longer; memory use must not grow with it.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from tests.kit.stalled_watchers import StalledWatchers, revisions_of
 
 pytestmark = pytest.mark.process
 
-PUTS = int(os.environ.get("STALL_PUTS", "100"))  # of each writer
+PUTS = int(os.environ.get("STALL_PUTS", "100"))  # per writer
 WATCHERS = 1000
 CONNECTIONS = 50
 WRITERS = 50
 CHANNELS = 5
 VALUE_BYTES = 4096
-HISTORY = 400  # revisions before the watchers come; half of them begin there
+HISTORY = 400  # revisions before the watchers start; half of them replay these
 PREFIX = b"stalled/"
 EVERYTHING = {"key": PREFIX, "range_end": prefix_end(PREFIX)}
-# What the queues of all streams may hold (64 MiB, as bytes of their own and as copies on their
-# way), with what the process and its database take: 122 MB usually, 197 MB when the requests of
-# a connection come one by one, so that each stream fills its window. Unbounded, it is gigabytes.
+# Allows for the queues of all streams (64 MiB, plus copies in transit), the process and its
+# database. The growth is usually 122 MB, and 197 MB if a connection's requests arrive one by one,
+# so that each stream fills its window. Without limits it would be gigabytes.
 MOST_GROWTH_MB = 240.0
-READERS_AGAIN = 4  # clients that read on in the end
+READERS_AGAIN = 4  # clients that resume reading at the end
 
 
 @dataclass
 class Load:
-    """Writers, a healthy watcher, and what they met with."""
+    """The writers and one healthy watcher, with their results and the server's memory use."""
 
     server: ServerProcess
     acknowledged: list[int] = field(default_factory=list)
@@ -98,7 +98,7 @@ class Load:
             self.seen += revisions_of([response])
 
     async def _look(self, stalled: list[StalledWatchers]) -> None:
-        """Half of the clients take bytes from the socket and open no window, half do nothing."""
+        """Sample memory. Half of the clients drain their socket but never open a window."""
         while True:
             for connection in stalled[::2]:
                 connection.swallow()
@@ -115,7 +115,7 @@ def series(server: ServerProcess, name: str) -> float:
 
 
 def stall(server: ServerProcess, first: int) -> list[StalledWatchers]:
-    """Open all streams, every second connection's from ``first`` on, and stop reading."""
+    """Open all streams, half of them from revision ``first``, and stop reading."""
     each = WATCHERS // CONNECTIONS
     stalled = [
         StalledWatchers(
@@ -130,7 +130,7 @@ def stall(server: ServerProcess, first: int) -> list[StalledWatchers]:
     return stalled
 
 
-def test_others_are_served_within_bounds_while_a_thousand_watchers_do_not_read() -> None:
+def test_a_thousand_stalled_watchers_block_no_writer_and_use_bounded_memory() -> None:
     with Cluster(under_test(), size=1) as cluster:
         server = cluster.start().members[0]
         first = server.client.put(PREFIX + b"first", b"").header.revision
@@ -144,7 +144,7 @@ def test_others_are_served_within_bounds_while_a_thousand_watchers_do_not_read()
             check_load(load, before_mb)
             assert series(server, "etcd_debugging_mvcc_slow_watcher_total") == WATCHERS
             assert series(server, "dqlite_watch_left_behind_total") >= WATCHERS // 2
-            # Whoever reads again misses nothing.
+            # A client that resumes reading misses no event.
             last = server.client.revision()
             for number, connection in enumerate(stalled[:READERS_AGAIN]):
                 told = connection.read_on(last)

@@ -1,4 +1,4 @@
-"""Starting, being refused, stopping and starting again, as an operator sees it."""
+"""Starting, stopping and restarting a server, and the messages of refused starts."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def cluster() -> Iterator[Cluster]:
 
 
 def refusal_of(command: list[str]) -> str:
-    """Run a server that must refuse to start; return its one line that says why."""
-    done = run(command, timeout_s=60.0)  # who looks for a server to join does for 15 s
+    """Run a server that must refuse to start, and return its one-line reason."""
+    done = run(command, timeout_s=60.0)  # a joiner tries for 15 s
     output = done.stdout + done.stderr
     assert done.returncode == REFUSED, f"exit {done.returncode}: {output}"
     assert "Traceback" not in output, output
@@ -52,7 +52,9 @@ def command_with(server: ServerProcess, **flags: str) -> list[str]:
     return changed
 
 
-def test_a_lone_server_serves_soon_and_keeps_its_data_over_a_stop(cluster: Cluster) -> None:
+def test_a_single_server_starts_quickly_and_keeps_its_data_across_restarts(
+    cluster: Cluster,
+) -> None:
     server = cluster.members[0]
     server.start(wait=False)
     took_s = server.wait_ready()
@@ -97,7 +99,7 @@ def test_a_wrong_token_is_refused(cluster: Cluster) -> None:
     first, second, third = cluster.members
     first.start()
     assert "token" in refusal_of(command_with(second, token="not-the-token"))
-    assert not second.address.data_dir.exists()  # nothing is in the right token's way
+    assert not second.address.data_dir.exists()  # so a retry with the right token starts clean
     second.start()
     third.start()
     assert len(first.client.members().members) == len(cluster.members)
@@ -127,7 +129,7 @@ def test_a_port_in_use_is_refused(cluster: Cluster) -> None:
         line = refusal_of(command_with(moved, **{flag: f"http://127.0.0.1:{port}"}))
         assert str(port) in line, (flag, line)
         assert flag.replace("_", "-") in line, (flag, line)
-        # It would keep a cluster that nobody wanted, and ignore --server at its next start.
+        # Otherwise an unwanted cluster would remain, and the next start would ignore --server.
         assert not lone.data_dir.exists(), flag
     first.client.put(b"k", b"v")
 
@@ -137,7 +139,7 @@ def test_a_server_whose_default_metrics_port_is_taken_serves_without_one(cluster
     server.command = [one for one in server.command if not one.startswith("--listen-metrics-urls")]
     with socket.socket() as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with suppress(OSError):  # taken by somebody else: as good
+        with suppress(OSError):  # if another process has the port, that works too
             other.bind(("127.0.0.1", 2381))
             other.listen()
         server.start()
@@ -156,14 +158,14 @@ def test_a_joiner_whose_port_is_taken_does_not_become_a_member(cluster: Cluster)
     assert len(first.client.members().members) == 1
 
 
-def test_settings_that_name_one_port_twice_found_nothing(cluster: Cluster) -> None:
+def test_using_one_port_twice_is_refused_before_a_cluster_is_created(cluster: Cluster) -> None:
     first = cluster.members[0]
     twice = f"http://127.0.0.1:{first.address.client_port}"
     assert "listen-peer-urls" in refusal_of(command_with(first, listen_peer_urls=twice))
     assert not first.address.data_dir.exists()
 
 
-def test_a_server_to_join_that_is_not_there_is_refused(cluster: Cluster) -> None:
+def test_joining_an_unreachable_server_is_refused(cluster: Cluster) -> None:
     first, second, _ = cluster.members
     assert str(first.address.client_port) in refusal_of(second.command)
 

@@ -1,4 +1,4 @@
-"""Three real servers under mutual TLS, for clients and among themselves."""
+"""Three real servers with mutual TLS for both clients and peers."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def logged(member: ServerProcess, text: str) -> None:
     eventually(lambda: text.encode() in member.log(), f"{text!r} in the log of {member.name}")
 
 
-def test_what_one_member_takes_all_members_have(cluster: Cluster) -> None:
+def test_writes_through_any_member_reach_all_members(cluster: Cluster) -> None:
     for member in cluster.members:
         member.client.put(member.name.encode(), b"v")
     cluster.wait_level()
@@ -68,14 +68,14 @@ def test_what_one_member_takes_all_members_have(cluster: Cluster) -> None:
             assert member.client.get(other.name.encode()) == b"v"
 
 
-def test_members_are_known_by_https_urls(cluster: Cluster) -> None:
+def test_members_are_listed_with_https_urls(cluster: Cluster) -> None:
     for member in cluster.members[0].client.members().members:
         urls = [*member.peerURLs, *member.clientURLs]
         assert urls
         assert all(url.startswith("https://127.0.0.1:") for url in urls)
 
 
-def test_the_cluster_survives_its_leader(cluster: Cluster) -> None:
+def test_the_cluster_survives_a_leader_kill(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     leader.kill()
     others = [member for member in cluster.members if member is not leader]
@@ -99,7 +99,7 @@ def test_a_client_without_a_certificate_of_the_cluster_is_refused(
         with pytest.raises(Refused) as refused:
             client.put(b"k", b"v")
         assert refused.value.code == "UNAVAILABLE"
-        return reason in member.log()  # which has a line a second at most
+        return reason in member.log()  # the log is limited to one such line per second
 
     eventually(refused_and_told, f"{reason!r} in the log of {member.name}")
     client.close()
@@ -166,7 +166,7 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(
     assert shown() == member.name
     ca.issue("renewed").copy_to(Pair(used, used.with_suffix(".key")))
     assert shown() == "renewed"
-    # Connections that stand go on, and so do the members'.
+    # Existing client and peer connections keep working.
     member.client.put(b"k", b"renewed")
     cluster.wait_level()
 
@@ -214,7 +214,7 @@ def test_the_printed_token_lets_a_server_join_and_no_other_does(
     short = printed.rpartition(":")[2]
     wrong = f"K10{'0' * 64}::server:{short}"
     ports = free_ports()
-    # Its own ports to listen on, and the peer URL of another.
+    # New ports to listen on, but the advertised peer URL of an existing member.
     template = [
         re.sub(r"\d+$", lambda _: str(next(ports)), part) if part.startswith("--listen-") else part
         for part in cluster.members[2].command
@@ -231,13 +231,15 @@ def test_the_printed_token_lets_a_server_join_and_no_other_does(
     refused = run(joining(wrong))
     assert refused.returncode == 1
     assert "CA hash" in refused.stderr
-    # The right pin gets as far as the cluster's own rules: these URLs are a member's already.
+    # The right pin gets as far as admission, which refuses the duplicate URLs.
     admitted = run(joining(printed))
     assert admitted.returncode == 1
     assert "peer URL" in admitted.stderr
 
 
-def test_a_lone_server_makes_its_own_certificate(ca: Authority, tmp_path: Path) -> None:
+def test_auto_tls_generates_a_certificate_for_a_single_server(
+    ca: Authority, tmp_path: Path
+) -> None:
     with Cluster(size=1, directory=tmp_path) as cluster:
         (lone,) = cluster.members
         lone.command = [*under_https(lone.command), "--auto-tls", "--peer-auto-tls"]
@@ -276,7 +278,7 @@ def test_a_unix_socket_is_an_endpoint(ca: Authority, tmp_path: Path) -> None:
             done = run([*own, "status", "-o", "json", *flags])
             assert (done.returncode, done.stderr) == (0, "")
         lone.kill()
-        lone.start()  # the socket file of a killed server is in nobody's way
+        lone.start()  # the socket file of a killed server does not block the start
         lone.terminate()
         assert not plain.exists()
         assert not secure.exists()

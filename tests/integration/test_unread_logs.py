@@ -1,4 +1,4 @@
-"""A server whose log nobody reads serves, and ends when it should."""
+"""A server keeps serving, and stops on request, when its log output is blocked or closed."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def started(server: ServerProcess, **more: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([*server.command, "--log-level=debug"], cwd=REPOSITORY, **more)
 
 
-def test_a_server_goes_on_when_nobody_reads_its_log(server: ServerProcess) -> None:
+def test_a_server_keeps_serving_when_its_log_pipe_is_full(server: ServerProcess) -> None:
     with started(server, stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
         try:
             eventually(lambda: server.client.put(b"k", b"v"), "it serves")
-            for number in range(400):  # each reload writes a line: more than a pipe holds
+            for number in range(400):  # each reload logs a line, in total more than a pipe holds
                 process.send_signal(signal.SIGHUP)
                 server.client.put(b"k", b"%d" % number)
             assert server.client.get(b"k") == b"399"
@@ -39,7 +39,7 @@ def test_a_server_goes_on_when_nobody_reads_its_log(server: ServerProcess) -> No
             process.kill()
 
 
-def test_a_server_goes_on_when_its_log_is_closed(server: ServerProcess) -> None:
+def test_a_server_keeps_serving_when_its_log_pipe_is_closed(server: ServerProcess) -> None:
     with started(server, stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
         process.stderr.close()
@@ -51,7 +51,7 @@ def test_a_server_goes_on_when_its_log_is_closed(server: ServerProcess) -> None:
             process.kill()
 
 
-def test_a_server_without_standard_streams_keeps_its_lines_out_of_its_files(
+def test_a_server_without_standard_streams_does_not_log_into_its_data_files(
     server: ServerProcess,
 ) -> None:
     words = " ".join(server.command)

@@ -1,4 +1,4 @@
-"""Members of each released version and of this one form one cluster, and share their data."""
+"""Members of each release and of the current version form one cluster and share their data."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ pytestmark = pytest.mark.process
 
 QUICK = Options(extra=("--bcrypt-cost=4",))
 A_FEW = 30  # writes
-CHANGE_OF_LEADER_S = 10.0  # for a few writes on a busy machine; an outage is longer
+CHANGE_OF_LEADER_S = 10.0  # enough for a few writes on a busy machine; an outage is longer
 LEASE, LEASE_TTL_S = 77, 3_000
 
 
 def write_everything(member: ServerProcess) -> None:
-    """Store something of each kind that a cluster keeps."""
+    """Store one of each kind of data: keys, history, a lease, a database and users."""
     client, sql = member.client, SqlClient(member.address.client)
     client.grant(LEASE_TTL_S, LEASE)
     client.put(b"leased", b"v", lease=LEASE)
@@ -44,7 +44,7 @@ def write_everything(member: ServerProcess) -> None:
 
 
 def read_everything(member: ServerProcess) -> None:
-    """Require what ``write_everything`` stored."""
+    """Assert that the member has everything that ``write_everything`` stored."""
     client, sql = member.client, SqlClient(member.address.client)
     assert client.leases() == [LEASE]
     assert client.time_to_live(LEASE, keys=True).keys == [b"leased"]
@@ -58,7 +58,7 @@ def read_everything(member: ServerProcess) -> None:
 
 
 def ask_what_an_older_leader_ignores(asked: ServerProcess) -> None:
-    """Require that no row is lost to foreign keys that a program has switched off."""
+    """Assert that connection settings that an older leader would ignore raise an error."""
     url = f"dqlite://{asked.address.client}/keys?create=true"
     with closing(dqlite_py.connect(url, autocommit=True)) as connection:
         run = connection.execute
@@ -89,7 +89,7 @@ def insert(connection: dqlite_py.Connection, number: int) -> int:
 
 
 @pytest.mark.parametrize("commit", COMMITS)
-def test_members_are_upgraded_one_by_one_and_one_is_taken_back_while_clients_write(
+def test_a_rolling_upgrade_and_one_downgrade_lose_no_write(
     commit: str,
 ) -> None:
     released = released_server(commit)
@@ -98,14 +98,14 @@ def test_members_are_upgraded_one_by_one_and_one_is_taken_back_while_clients_wri
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", COMMITS)
-def test_a_whole_upgrade_is_rolled_back_and_repeated_while_clients_write(commit: str) -> None:
+def test_a_full_upgrade_rollback_and_second_upgrade_lose_no_write(commit: str) -> None:
     released = released_server(commit)
     products = (TODAYS, released, TODAYS)
     upgrade_while_writing(released, [(number, to) for to in products for number in range(3)])
 
 
 def upgrade_while_writing(released: Product, steps: Sequence[tuple[int, Product]]) -> None:
-    """Restart members of a released cluster as other versions; require that no write is lost.
+    """Restart members of a released cluster as other versions; assert that no write is lost.
 
     Each restarted member follows first and then leads, so both versions lead a mixed cluster.
     """
@@ -163,13 +163,13 @@ def test_a_member_of_one_version_joins_a_cluster_of_the_other(
 
 
 def logs_deltas(member: ServerProcess) -> bool:
-    """Put something; whether the log has an entry of the version that older servers refuse."""
+    """Put a key, and return whether the log has a delta entry, which older servers refuse."""
     member.client.put(b"changed", b"3")
     entry = b"\x01\x03" + bytes(7)  # see ``replica.entries``
     return any(entry in file.read_bytes() for file in member.address.data_dir.glob("raft/*.seg"))
 
 
-def test_once_pages_are_logged_as_deltas_an_older_version_ends_and_harms_nothing() -> None:
+def test_an_older_version_refuses_a_log_with_deltas_and_leaves_it_intact() -> None:
     released = released_server(FIRST)
     with Cluster(released, size=1, options=QUICK) as cluster:
         (member,) = cluster.start().members

@@ -1,4 +1,4 @@
-"""The drivers of the releases work with today's servers, and today's driver with theirs."""
+"""Released drivers work with current servers, and the current driver with released servers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.process
 
 
 def assert_program_works(driver: Path, server: ServerProcess, database: str) -> None:
-    """Run the program with the driver in the folder ``driver``; require sqlite3's results."""
+    """Run the program with the driver in the directory ``driver``; expect sqlite3's results."""
     url = f"dqlite://{server.address.client}/{database}?create=true"
     command = [sys.executable, "-P", driver_program.__file__, url]
     done = run(command, 120.0, env={**os.environ, "PYTHONPATH": str(driver)})

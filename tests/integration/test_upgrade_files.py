@@ -1,4 +1,4 @@
-"""Data directories, snapshot files and archived changes that a release wrote open whole."""
+"""Data directories, snapshots and log archives that a release wrote open without loss."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def rows_of(member: ServerProcess, database: str = "shop") -> list[Any]:
 
 
 def content_of(member: ServerProcess) -> dict[str, Any]:
-    """Return everything that ``write_round`` changes; require sound files."""
+    """Return everything that ``write_round`` changes, after checking the files' integrity."""
     checked = check(member.client, checkpoint=False).databases
     assert {tuple(database.integrity) for database in checked} == {("ok",)}
     with closing(SqlClient(member.address.client)) as sql:
@@ -97,7 +97,7 @@ def content_of(member: ServerProcess) -> dict[str, Any]:
 
 
 def snapshot_command(source: Path, *arguments: object) -> None:
-    """Run ``dqlite-py snapshot`` of the version in the folder ``source``; it must succeed."""
+    """Run ``dqlite-py snapshot`` from the source tree ``source``, and assert success."""
     command = [sys.executable, "-P", "-m", "dqlite_py", "snapshot", *map(str, arguments)]
     done = run(command, 120.0, env={**os.environ, "PYTHONPATH": str(source)})
     assert done.returncode == 0, done.stderr
@@ -114,7 +114,7 @@ def kill_and_start(cluster: Cluster, member: ServerProcess, product: Product) ->
 
 
 @pytest.mark.parametrize("commit", COMMITS)
-def test_the_directory_of_a_killed_release_opens_whole_and_can_be_handed_back(commit: str) -> None:
+def test_the_directory_of_a_killed_release_survives_an_upgrade_and_a_downgrade(commit: str) -> None:
     release = released_server(commit)
     with Cluster(release, 1) as cluster:
         (member,) = cluster.start().members
@@ -130,7 +130,7 @@ def test_the_directory_of_a_killed_release_opens_whole_and_can_be_handed_back(co
 
 
 @pytest.mark.parametrize("commit", COMMITS)
-def test_an_etcd_snapshot_of_a_release_begins_a_cluster(tmp_path: Path, commit: str) -> None:
+def test_an_etcd_snapshot_of_a_release_restores_a_cluster(tmp_path: Path, commit: str) -> None:
     path = tmp_path / "etcd.db"
     with Cluster(released_server(commit), 1) as cluster:
         (member,) = cluster.start().members
@@ -144,7 +144,7 @@ def test_an_etcd_snapshot_of_a_release_begins_a_cluster(tmp_path: Path, commit: 
         assert keyspace_of(cluster.start().members[0]) == written
 
 
-def test_snapshots_and_archived_changes_of_the_second_release_open_whole(tmp_path: Path) -> None:
+def test_snapshots_and_archived_changes_of_the_second_release_are_restored(tmp_path: Path) -> None:
     folder, rewound = tmp_path / "backup", tmp_path / "rewound.zip"
     options = Options(extra=("--snapshot-changes=200ms", f"--snapshot-dir={folder}"))
     with Cluster(released_server(SECOND), 1, options=options) as cluster:
@@ -180,7 +180,7 @@ def test_snapshots_and_archived_changes_of_the_second_release_open_whole(tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("written_today", [False, True])
-def test_a_snapshot_of_one_version_begins_a_cluster_of_the_other(
+def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(
     tmp_path: Path, written_today: bool
 ) -> None:
     path, release = tmp_path / "saved.zip", released_server(SECOND)

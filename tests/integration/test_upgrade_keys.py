@@ -1,4 +1,4 @@
-"""Idempotency keys on real servers: between users, and while released servers take turns."""
+"""Idempotency keys on real servers: between users, and with alternating server versions."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def connect(server: ServerProcess, login: str = "", **settings: Any) -> closing[
 
 
 def send(server: ServerProcess, key: str, token: str | None = None, sql: str = INSERT) -> int:
-    """Send an insert under a key; return its rowid."""
+    """Send an insert with an idempotency key, and return its rowid."""
     with closing(SqlClient(server.address.client, token)) as client:
         response = client.execute("app", sql, idempotency_key=key)
     return int(response.results[0].rows[0].values[0].integer)
@@ -76,7 +76,8 @@ def test_a_retry_runs_once_whichever_version_leads(commit: str) -> None:
                 assert send(new, f"0:{number}") == 2 * number
                 for server in (old, new) if number > 1 else ():
                     with pytest.raises(Refused):
-                        send(server, numbered(0))  # its only copy comes after later requests
+                        # A first attempt that arrives after later requests.
+                        send(server, numbered(0))
                 inserts = "INSERT INTO u VALUES(1);" * 40
                 connection.executescript(f"BEGIN; {inserts} UPDATE u SET a = 2; COMMIT; {inserts}")
             assert [value(new, f"SELECT count(*) FROM {name}") for name in "tu"] == [10, 400]
@@ -84,7 +85,7 @@ def test_a_retry_runs_once_whichever_version_leads(commit: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", COMMITS)
-def test_a_released_server_that_is_put_back_does_not_repeat_an_evicted_request(commit: str) -> None:
+def test_a_downgraded_server_does_not_repeat_an_evicted_request(commit: str) -> None:
     with Cluster(released_server(commit), 1) as cluster:
         (server,) = cluster.start().members
         with (
@@ -105,7 +106,7 @@ def test_a_released_server_that_is_put_back_does_not_repeat_an_evicted_request(c
                 send(server, flood[0])
             assert send(server, flood[-1]) == 41
             connection.executescript("BEGIN; INSERT INTO t VALUES(1); COMMIT")
-            with suppress(dqlite_py.OutcomeUnknown):  # its version may be from before the flood
+            with suppress(dqlite_py.OutcomeUnknown):  # its version may predate the flood
                 idle.execute("DELETE FROM t WHERE 0")
             idle.execute("INSERT INTO t VALUES(1)")
         exchange(cluster, server, TODAYS)
@@ -141,7 +142,8 @@ def test_the_records_of_a_released_driver_are_bounded(commit: str, tmp_path: Pat
                 names = copy.execute("SELECT name FROM sqlite_schema").fetchall()
                 assert names == [("counter",), ("t",)]
                 connection.restore(copy)
-            connection.execute("DELETE FROM t WHERE 0")  # it measures the restored records
+            # Makes the server measure the restored records.
+            connection.execute("DELETE FROM t WHERE 0")
             with pytest.raises(dqlite_py.OperationalError, match="may have"):
                 connection.execute("INSERT INTO t VALUES(zeroblob(200000))")
         with pytest.raises(Refused, match=r"FAILED_PRECONDITION: .* a request has run under it"):
@@ -174,10 +176,10 @@ def test_a_write_only_user_connects_and_gets_no_stored_response_of_another(commi
         url = f"dqlite://alice:wonder@{server.address.client}/app"
         assert asyncio.run(insert_with_asyncio(url)) == 3
         engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
-        with engine.connect() as connection:  # it is rolled back
+        with engine.connect() as connection:  # this transaction is rolled back
             assert connection.exec_driver_sql("INSERT INTO t VALUES(1)").rowcount == 1
         assert send(server, "0:key", root) == 86
-        if commit:  # its records have no owner
+        if commit:  # the release's records have no owner
             exchange(cluster, server, TODAYS)
             with UserClient(server.address.client) as users:
                 alice = users.log_in("alice", "wonder")

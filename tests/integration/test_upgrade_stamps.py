@@ -1,4 +1,4 @@
-"""Commit time stamps (data format 3) begin only when no released server can meet one."""
+"""Commit time stamps (data format 3) begin only when no released server could read one."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def stamps_a_write(member: ServerProcess) -> bool:
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_a_release_can_be_put_back_until_stamps_begin_and_refuses_them(commit: str) -> None:
+def test_a_downgrade_works_until_stamps_begin_and_is_refused_afterwards(commit: str) -> None:
     released = released_server(commit)
     with Cluster(released, size=1) as cluster:
         (member,) = cluster.start().members
@@ -50,7 +50,7 @@ def test_a_release_can_be_put_back_until_stamps_begin_and_refuses_them(commit: s
         runs_as(cluster, member, TODAYS)
         member.start()
         assert member.client.get(b"key") == b"stamped"
-        assert stamps_a_write(member)  # without another window
+        assert stamps_a_write(member)  # without a new downgrade window
 
 
 @pytest.mark.parametrize("commit", RELEASES)

@@ -1,4 +1,4 @@
-"""What real servers do to their data by themselves: compact it, and compare it."""
+"""Background maintenance on real servers: compaction, corruption checks and downgrades."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def compared() -> Iterator[Cluster]:
 
 
 def damage(member: ServerProcess) -> None:
-    """Change a value in the database file of a member that is stopped.
+    """Change a value in the database file of a stopped member.
 
-    It has no checksums to notice by, as if the page had been damaged before there were any.
+    The checksums are deleted too, as if the page had been damaged before they existed.
     """
     found = [path for path in member.address.data_dir.rglob("*.sqlite") if holds(path)]
     assert found, "the value is not in the file yet"
@@ -53,9 +53,9 @@ def holds(path: Path) -> bool:
 
 
 def into_the_file(member: ServerProcess) -> None:
-    """Write until checkpoints have brought the value into the member's file.
+    """Write until checkpoints have moved the value into the member's database file.
 
-    So much is written behind it that no entry which a start would replay has its page.
+    Enough is written after it that a restart replays no entry with its page.
     """
     member.client.put(b"precious", MARK)
 
@@ -67,7 +67,9 @@ def into_the_file(member: ServerProcess) -> None:
     eventually(written, "a checkpoint", 30.0)
 
 
-def test_a_member_whose_disk_changed_a_value_stops_the_writes(compared: Cluster) -> None:
+def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(
+    compared: Cluster,
+) -> None:
     member = next(m for m in compared.members if m is not compared.wait_leader())
     into_the_file(member)
     member_id = member.client.status().header.member_id
@@ -87,7 +89,7 @@ def test_a_member_whose_disk_changed_a_value_stops_the_writes(compared: Cluster)
         assert other.client.range(b"busy").count == 1
 
 
-def test_a_damaged_member_refuses_to_start_if_told_to_compare(compared: Cluster) -> None:
+def test_the_initial_corruption_check_refuses_to_start_a_damaged_member(compared: Cluster) -> None:
     member = next(m for m in compared.members if m is not compared.wait_leader())
     into_the_file(member)
     member.kill()
@@ -104,7 +106,7 @@ def test_a_damaged_member_refuses_to_start_if_told_to_compare(compared: Cluster)
 @pytest.mark.parametrize(
     "flags", [("--auto-compaction-mode=periodic", "--auto-compaction-retention=2s")]
 )
-def test_old_history_goes_by_itself(flags: tuple[str, ...]) -> None:
+def test_auto_compaction_discards_old_history(flags: tuple[str, ...]) -> None:
     with Cluster(options=Options(extra=flags)) as cluster:
         cluster.start()
         client = cluster.members[1].client
@@ -122,7 +124,7 @@ def test_old_history_goes_by_itself(flags: tuple[str, ...]) -> None:
         assert client.range(b"k").kvs[0].value == b"2"
 
 
-def test_a_downgrade_is_announced_to_all_and_outlives_a_restart() -> None:
+def test_a_downgrade_is_visible_on_all_members_and_survives_a_restart() -> None:
     with Cluster() as cluster:
         cluster.start()
         first, second, third = cluster.members

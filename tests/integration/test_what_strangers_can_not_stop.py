@@ -1,4 +1,4 @@
-"""What a typing error or a flood of connections must not do: end a member, and then the next."""
+"""Neither a mistyped peer URL nor a flood of connections may stop a member."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.kit.processes import Cluster, ServerProcess
 
 pytestmark = pytest.mark.process
 
-FILES = 1024  # that the member may have open
+FILES = 1024  # the member's limit on open files
 WRITES = 100
 OFTEN = ["--snapshot-count", "20"]  # a checkpoint opens files
 
@@ -30,7 +30,7 @@ def with_few_files(command: list[str]) -> list[str]:
 
 
 def assert_outlives_connections(member: ServerProcess, port: int, count: int) -> None:
-    """Hold connections that say nothing open, as many as there are, and write meanwhile."""
+    """Open up to ``count`` silent connections, and assert that writes still succeed."""
     member.client.put(b"before", b"")
     with ExitStack() as held:
         for number in range(count):
@@ -46,12 +46,16 @@ def assert_outlives_connections(member: ServerProcess, port: int, count: int) ->
     assert member.running
 
 
-def test_more_clients_than_files_leave_the_member_its_own(member: ServerProcess) -> None:
+def test_a_flood_of_clients_does_not_exhaust_the_members_file_descriptors(
+    member: ServerProcess,
+) -> None:
     member.start(command=with_few_files(member.command))
     assert_outlives_connections(member, member.address.client_port, FILES + 100)
 
 
-def test_silent_peers_under_tls_leave_the_member_its_files(member: ServerProcess) -> None:
+def test_a_flood_of_silent_tls_peers_does_not_exhaust_the_members_file_descriptors(
+    member: ServerProcess,
+) -> None:
     own = f"http://127.0.0.1:{member.address.peer_port}"
     command = [one.replace(own, own.replace("http", "https")) for one in member.command]
     assert command != member.command
@@ -59,7 +63,7 @@ def test_silent_peers_under_tls_leave_the_member_its_files(member: ServerProcess
     assert_outlives_connections(member, member.address.peer_port, 3 * FILES)
 
 
-def test_a_peer_url_that_no_host_can_have_stops_nobody(member: ServerProcess) -> None:
+def test_an_invalid_peer_host_name_does_not_stop_a_member(member: ServerProcess) -> None:
     member.start()
     url = "http://two..dots:2380"
     member.client.call(rpc.MemberAddRequest(peerURLs=[url], isLearner=True))

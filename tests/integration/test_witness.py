@@ -1,4 +1,4 @@
-"""Two servers and a witness, as processes: either server may die, and writes go on."""
+"""Two real servers and a witness: writes continue when either server is killed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ READY = b"this witness votes"
 
 
 class WitnessProcess(ServerProcess):
-    """A witness has an interpreter of its own from the beginning: it becomes another program."""
+    """A witness process, which starts a fresh interpreter because it execs another program."""
 
     def start(self, *, wait: bool = True, command: list[str] | None = None) -> None:
         self.address.directory.mkdir(parents=True, exist_ok=True)
@@ -44,7 +44,7 @@ class Site:
         self.witness = self.newcomer(folder / "witness", "--witness")
 
     def newcomer(self, folder: Path, *flags: str) -> WitnessProcess:
-        """Return a further member that joins the first server; its client port is not used."""
+        """Return another process that joins the first server; its client port is not used."""
         (own,) = addresses(1, folder, proxied=False)
         own = replace(own, name=folder.name)
         first = self.servers.members[0].address
@@ -69,7 +69,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             site.witness.close()
 
 
-def test_witness_is_a_voter_that_no_client_goes_to(site: Site) -> None:
+def test_a_witness_is_a_voter_without_client_urls(site: Site) -> None:
     members = site.servers.members[0].client.members().members
     (record,) = [one for one in members if one.name == site.witness.name]
     assert not record.isLearner
@@ -83,7 +83,7 @@ def test_witness_is_a_voter_that_no_client_goes_to(site: Site) -> None:
     eventually(lambda: kept.search(site.page("/metrics")), "it keeps what is written")
 
 
-def test_whatever_tells_of_the_members_says_which_is_the_witness(site: Site) -> None:
+def test_every_member_list_marks_the_witness(site: Site) -> None:
     client = site.servers.members[0].client
     added = client.call(rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True))
     new = added.member.ID
@@ -93,7 +93,7 @@ def test_whatever_tells_of_the_members_says_which_is_the_witness(site: Site) -> 
         assert [one.name for one in answer.members if one.isWitness] == [site.witness.name]
 
 
-def test_command_on_the_machine_of_the_witness_says_where_to_ask(
+def test_status_on_the_machine_of_a_witness_points_to_its_health_page(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
@@ -109,7 +109,9 @@ def test_command_on_the_machine_of_the_witness_says_where_to_ask(
     assert f"{site.witness.address.metrics_port}/health" in told
 
 
-def test_witness_does_not_lead(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+def test_leadership_cannot_be_moved_to_a_witness(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
     endpoint = site.servers.members[0].address.client
     assert main(["leader", "move", site.witness.name, "--endpoints", endpoint]) == 1
     assert "voter" in capsys.readouterr().err
@@ -127,7 +129,7 @@ def test_nothing_is_lost_when_either_server_is_killed(site: Site) -> None:
             writers.wait_for(100)
             leader = site.servers.wait_leader()
             leader.kill()
-            writers.wait_for(100)  # the other one leads
+            writers.wait_for(100)  # the other server is the leader now
             leader.restart()
             writers.wait_for(50)
         site.servers.wait_level()
@@ -136,14 +138,14 @@ def test_nothing_is_lost_when_either_server_is_killed(site: Site) -> None:
     assert_same_hash(site.servers)
 
 
-def test_server_that_was_away_gets_all_from_the_witness(site: Site) -> None:
+def test_a_lagging_server_catches_up_from_the_witness(site: Site) -> None:
     leader = site.servers.wait_leader()
     (other,) = [member for member in site.servers.members if member is not leader]
     other.kill()
     for number in range(50):
         leader.client.put(b"alone/%d" % number, b"%d" % number)
     leader.kill()
-    other.restart()  # ready once it leads
+    other.restart()  # ready once it is the leader
     values = [other.client.get(b"alone/%d" % number) for number in range(50)]
     assert values == [b"%d" % number for number in range(50)]
     assert b"a server gets from here what it lacks" in site.witness.log()
@@ -153,14 +155,14 @@ def test_server_that_was_away_gets_all_from_the_witness(site: Site) -> None:
     assert leader.client.get(b"alone/after", serializable=True) == b"x"
 
 
-def test_witness_comes_back_on_its_data(site: Site) -> None:
+def test_a_witness_restarts_on_its_data(site: Site) -> None:
     site.witness.restart()
     eventually(lambda: "true" in site.page("/health"), "it is well")
     lines = [line for line in site.witness.log().splitlines() if b"--server" in line]
     assert [b"the flag still says where this member listens" in line for line in lines] == [True]
 
 
-def test_witness_is_reached_though_it_is_started_without_what_it_joined_with(site: Site) -> None:
+def test_a_witness_restarts_without_its_join_flags(site: Site) -> None:
     joining = ("--server=", "--token=", "--listen-peer-urls=", "--initial-advertise-peer-urls=")
     assert site.witness.terminate() == 0
     assert b"asked to stop" in site.witness.log()
@@ -176,7 +178,7 @@ def refused(process: ServerProcess, *flags: str) -> str:
     return str(done.stderr.strip().splitlines()[-1])
 
 
-def test_what_can_not_be_is_refused_in_a_line(site: Site, tmp_path: Path) -> None:
+def test_invalid_witness_starts_are_refused_in_one_line(site: Site, tmp_path: Path) -> None:
     second = site.newcomer(tmp_path / "second", "--witness")
     message = refused(second)
     assert "witness" in message

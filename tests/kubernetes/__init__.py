@@ -1,1 +1,1 @@
-"""A day of Kubernetes, with its own programs, on this server and on the real etcd."""
+"""A Kubernetes workload, run with the real control plane on this server and on etcd."""

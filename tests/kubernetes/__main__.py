@@ -1,7 +1,7 @@
-"""``python -m tests.kubernetes``: an operator's day of Kubernetes on this server and on etcd.
+"""``python -m tests.kubernetes``: run a Kubernetes workload on this server and on etcd.
 
-Prints a table of both, and ends with 1 if a step fails here, or if an API server logs an error here
-that it does not log on etcd.
+Prints a table that compares both. Exits with 1 if a step fails on this server, or if an API server
+logs an error that it does not log on etcd.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SECTION = "## Beside etcd"
 
 @dataclass
 class Lived:
-    """What a day on one datastore showed; ``failed`` says what ended it early."""
+    """The results of the workload on one datastore. ``failed`` is the error that ended it, if any."""
 
     rows: dict[str, Row] = field(default_factory=dict)
     latencies: dict[str, Latency] = field(default_factory=dict)
@@ -45,7 +45,7 @@ class Lived:
 
 
 def live(store: Datastore, found: Programs, size: Size, folder: Path) -> Lived:
-    """Let a control plane live its day on ``store``; its logs stay in ``folder``."""
+    """Run the workload with a control plane on ``store``, keeping the logs in a directory."""
     lived = Lived()
     with store.cluster, Plane(found, store.apiserver_flags(), folder / "plane") as plane:
         day = Day(plane, store, size, say)
@@ -57,7 +57,7 @@ def live(store: Datastore, found: Programs, size: Size, folder: Path) -> Lived:
             for number in range(len(plane.apis)):
                 plane.note_calls(number)
             lived.latencies = plane.calls.latencies()
-        except Exception as error:  # the other datastore's day tells whose fault it is
+        except Exception as error:  # the run on the other datastore shows which side is at fault
             lived.failed = f"{type(error).__name__}: {error}"
             say(f"{store.name}: failed: {lived.failed}")
         lived.errors = plane.errors()
@@ -69,7 +69,7 @@ def say(text: str) -> None:
 
 
 def table(days: Mapping[str, Lived], size: Size) -> list[str]:
-    """Return what each step took, and the datastore's calls, as the manual shows them."""
+    """Return the manual's tables of step durations and datastore call latencies."""
     names = list(days)
     both = " / ".join(names)
     lines = _head("", [*(f"{name}, s" for name in names), f"slowest call, s: {both}", "errors"])
@@ -93,7 +93,7 @@ def table(days: Mapping[str, Lived], size: Size) -> list[str]:
 
 
 def conditions(versions: str, *, short: bool) -> str:
-    """Return what figures that are taken from now on are worth."""
+    """Return a sentence with the command, the versions and the machine of this run."""
     command = f"make kubernetes{' KUBERNETES=--short' if short else ''}"
     cores = os.cpu_count() or 1
     busy = " The machine was busy with other work: only compare the columns."
@@ -102,7 +102,7 @@ def conditions(versions: str, *, short: bool) -> str:
 
 
 def write(lines: Sequence[str]) -> None:
-    """Put the tables into the manual, at the end of their section."""
+    """Write the tables into the manual, at the end of their section."""
     text = PAGE.read_text()
     begin = text.index(SECTION)
     end = text.index("\n## ", begin)
@@ -147,7 +147,8 @@ def main() -> int:
     parser.add_argument("--write", action="store_true", help=f"put the tables into {PAGE.name}")
     parser.add_argument("--keep", type=Path, help="a new folder that keeps all logs")
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that all that runs is ended
+    # So that the child processes are stopped.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
         found = programs(given.build_minutes, say)
         earlier = EarlierDqlite(released.source())

@@ -1,4 +1,4 @@
-"""A client of the Kubernetes API that hides nothing: each refused or broken call is an error."""
+"""A Kubernetes API client without retries, which reports every failed call as an error."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ CALL_TIMEOUT_S = 60.0
 IDLE_S = 30.0
 JSON = "application/json"
 MERGE = "application/merge-patch+json"
-APPLY = "application/apply-patch+yaml"  # of which JSON is a part
+APPLY = "application/apply-patch+yaml"  # JSON is valid YAML
 
 
 class Refused(Exception):
-    """The API server answered with an error, or not at all (status 0)."""
+    """The API server responded with an error, or not at all (status 0)."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"{status}: {text}")
@@ -28,7 +28,7 @@ class Refused(Exception):
 
 
 class Api:
-    """One API server as its admin; safe to share between threads, each has its connection."""
+    """An admin client of one API server. It is thread-safe, with one connection per thread."""
 
     def __init__(self, port: int, authority: Path, token: str) -> None:
         self.port = port
@@ -44,7 +44,7 @@ class Api:
         kind: str = JSON,
         timeout_s: float = CALL_TIMEOUT_S,
     ) -> Any:
-        """Return the answer; raises Refused. Nothing is repeated."""
+        """Return the parsed JSON response. Raises ApiError, and never retries."""
         text = self.text(method, path, body, kind, timeout_s)
         return json.loads(text)
 
@@ -56,12 +56,12 @@ class Api:
         kind: str = JSON,
         timeout_s: float = CALL_TIMEOUT_S,
     ) -> bytes:
-        """Return the answer as it came; raises Refused."""
+        """Return the raw response body. Raises ApiError."""
         connection = getattr(self._own, "connection", None)
         if connection is None:
             connection = self._own.connection = self._connect(timeout_s)
         elif time.monotonic() - self._own.used_s > IDLE_S:
-            connection.close()  # before the server does; the next request connects again
+            connection.close()  # before the server closes it; the next request reconnects
         connection.timeout = timeout_s
         sent = None if body is None else json.dumps(body).encode()
         try:
@@ -85,7 +85,7 @@ class Api:
 
     @contextmanager
     def watch(self, path: str, timeout_s: float) -> Iterator[Iterator[Any]]:
-        """Give the events of a watch, which ends after ``timeout_s``."""
+        """Yield an iterator over the events of a watch, which ends after ``timeout_s``."""
         with closing(self._connect(timeout_s + CALL_TIMEOUT_S)) as connection:
             joint = "&" if "?" in path else "?"
             path += f"{joint}watch=true&timeoutSeconds={timeout_s:.0f}"

@@ -1,4 +1,4 @@
-"""Three members under TLS that keep a cluster's data: this project's, or the real etcd's."""
+"""A three-member datastore with TLS for Kubernetes: dqlite-py or the real etcd."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PROGRESS_IN_35 = "--experimental-watch-progress-notify-interval=5s"
 
 
 class Secured:
-    """A product whose clients and members speak under mutual TLS."""
+    """Wraps a product so that its clients and peers use mutual TLS."""
 
     def __init__(self, product: Product, ca: Authority) -> None:
         self._product = product
@@ -65,7 +65,7 @@ class Datastore:
             member.credentials = credentials(ca, self._client)
 
     def apiserver_flags(self) -> list[str]:
-        """Return what kube-apiserver has to know."""
+        """Return the flags with which kube-apiserver connects to this datastore."""
         return [
             f"--etcd-servers={','.join(f'https://{at}' for at in self.cluster.endpoints)}",
             f"--etcd-cafile={self._ca.path}",
@@ -74,7 +74,7 @@ class Datastore:
         ]
 
     def upgrade(self, member: ServerProcess) -> None:
-        """Let a member go on as the newer version; return when it is ready."""
+        """Restart a member as the newer version, and wait until it is ready."""
         member.terminate(STOP_TIMEOUT_S)
         runs_as(self.cluster, member, self._upgraded)
         member.start()
@@ -86,7 +86,7 @@ class Datastore:
         return leader
 
     def replace(self, member: ServerProcess) -> None:
-        """Remove a member for good, and let its machine join anew with an empty disk."""
+        """Remove a member, and let its machine join as a new member with an empty disk."""
         others = [one for one in self.cluster.members if one is not member]
         client = others[0].client
         everyone = client.members().members
@@ -105,7 +105,7 @@ class Datastore:
         eventually(lambda: member.client.revision(), f"{member.name} votes", REJOIN_TIMEOUT_S)
 
     def memory_mb(self) -> float:
-        """Return the resident memory of the member that takes most."""
+        """Return the largest resident memory of any member."""
         return max(_resident_kb(pid) for pid in self.cluster.pids().values()) / 1000
 
 
@@ -119,12 +119,12 @@ def _resident_kb(pid: int) -> int:
 
 
 def ours(released: Product, ca: Authority, folder: Path) -> Datastore:
-    """Return this project's members, the released version, to be upgraded to this one."""
+    """Return a dqlite-py datastore that starts as the release and upgrades to this version."""
     return Datastore(released, Dqlite(), ca, folder)
 
 
 def newest_etcd(*, build: bool) -> Etcd:
-    """Return the newest real etcd that can be had; raises NotBuilt if there is none."""
+    """Return the newest available real etcd; raise NotBuilt if there is none."""
     try:
         etcd_binary("etcd", NEWER, build=build)
     except NotBuilt:
@@ -135,5 +135,5 @@ def newest_etcd(*, build: bool) -> Etcd:
 
 
 def real_etcd(product: Etcd, ca: Authority, folder: Path) -> Datastore:
-    """Return etcd's members; their upgrade is a restart."""
+    """Return an etcd datastore, whose upgrade step is just a restart."""
     return Datastore(product, product, ca, folder)

@@ -1,4 +1,4 @@
-"""An operator's day: what is asked of a cluster, step by step, and how long each step took."""
+"""The Kubernetes workload: the steps of an operator's day, each checked and timed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.kubernetes.plane import EVENT_TTL_S, Plane
 
 THREADS = 8
 TIMEOUT_S = 600.0
-A_FEW = 60  # writes while a member is away
+A_FEW = 60  # writes while a member is down
 SECRET_BYTES = 675_000  # 900 kB in base 64
 DEFAULT = "/api/v1/namespaces/default"
 WIDGETS = "/apis/example.com/v1/namespaces/default/widgets"
@@ -27,7 +27,7 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True)
 class Size:
-    """How many there are of each thing in a day."""
+    """The number of objects of each kind in the workload."""
 
     nodes: int = 50
     pods: int = 500
@@ -42,7 +42,7 @@ class Size:
     page: int = 500
 
     def told(self, title: str) -> str:
-        """Return the title of a step with its numbers."""
+        """Return a step's title with the numbers of this size filled in."""
         return title.format(**{name: f"{count:,}" for name, count in vars(self).items()})
 
 
@@ -51,7 +51,7 @@ SHORT = Size(5, 40, 20, 20, 50, 100, 3, 300, 10, 30, page=50)
 
 @dataclass
 class Row:
-    """What a step took; ``slowest_s`` is its longest call."""
+    """The duration and errors of one step. ``slowest_s`` is the latency of its slowest call."""
 
     seconds: float = 0.0
     slowest_s: float = 0.0
@@ -59,7 +59,7 @@ class Row:
 
 
 class Day:
-    """One control plane on one datastore; ``rows`` has what was measured."""
+    """One run of the workload, with one control plane on one datastore."""
 
     def __init__(self, plane: Plane, store: Datastore, size: Size, say: Say) -> None:
         self.plane = plane
@@ -74,7 +74,7 @@ class Day:
         return self.plane.apis[0]
 
     def live(self, steps: Mapping[str, Callable[[Day], None]]) -> None:
-        """Do the steps in their order; raises what keeps one from its end."""
+        """Run the steps in order, timing each. A step's exception ends the run."""
         for title, step in steps.items():
             self.row = self.rows[title] = Row()
             began_s = time.monotonic()
@@ -88,7 +88,7 @@ class Day:
             )
 
     def call(self, method: str, path: str, body: Any = None, kind: str = JSON, api: int = 0) -> Any:
-        """Return the answer, None for an error; both are noted."""
+        """Make an API call and record its latency; record an error and return None if it fails."""
         began_s = time.monotonic()
         try:
             return self.plane.apis[api].call(method, path, body, kind)
@@ -99,7 +99,7 @@ class Day:
             self.row.slowest_s = max(self.row.slowest_s, time.monotonic() - began_s)
 
     def refused(self, status: int, method: str, path: str, body: Any, kind: str) -> None:
-        """Require that the API server refuses."""
+        """Assert that the API server rejects a request with ``status``."""
         try:
             self.api.call(method, path, body, kind)
         except Refused as error:
@@ -112,7 +112,7 @@ class Day:
 
 
 def spread(work: Callable[[int], object], count: int, threads: int = THREADS) -> None:
-    """Do the work of each number, several at once."""
+    """Call ``work`` with each number below ``count``, in several threads."""
     with ThreadPoolExecutor(threads) as pool:
         for _ in pool.map(work, range(count)):
             pass
@@ -128,7 +128,7 @@ def config_map(name: str, data: str = "value") -> dict[str, Any]:
 
 
 class Writers:
-    """Clients that go on writing meanwhile; what was acknowledged is there in the end."""
+    """Background writers, which check at the end that every acknowledged write is stored."""
 
     def __init__(self, day: Day, name: str, apis: Iterable[int] = (0,)) -> None:
         self._day = day
@@ -157,7 +157,7 @@ class Writers:
             assert not lost, f"acknowledged, and not there: {sorted(lost)[:5]}"
 
     def wait_for_more(self) -> None:
-        """Return when some more writes have been acknowledged."""
+        """Wait until some more writes have been acknowledged."""
         wanted = len(self._told) + A_FEW
         eventually(lambda: len(self._told) >= wanted, "writes go on", TIMEOUT_S)
 
@@ -289,7 +289,7 @@ def large_secrets(day: Day) -> None:
 
 
 def assert_encrypted(day: Day, key: bytes) -> None:
-    """Require that the datastore has each secret under this key only."""
+    """Assert that the datastore has every secret encrypted with this key."""
     client = day.store.cluster.wait_leader().client
     for number in range(day.size.secrets):
         stored = client.get(b"/registry/secrets/default/large-%d" % number)
@@ -309,7 +309,7 @@ def many(day: Day) -> None:
 
 
 def pages(day: Day) -> None:
-    """List in pages while others write; all pages are of one moment."""
+    """List in pages during writes, and assert that all pages have the same revision."""
     path = "/api/v1/namespaces/full/configmaps?labelSelector=%21late"
 
     def change(name: str) -> None:
@@ -362,7 +362,7 @@ def watches(day: Day) -> None:
 
 
 def doubled(day: Day) -> None:
-    """Each API server reads at once what the other has written."""
+    """Start a second API server, and assert that each reads the other's writes immediately."""
     day.plane.serve(1)
 
     def cross(number: int) -> None:
@@ -380,7 +380,7 @@ def doubled(day: Day) -> None:
 
 
 def restarted(day: Day) -> None:
-    """Both API servers turn to another key for secrets, which are then written anew."""
+    """Restart both API servers with a new encryption key, and rewrite the secrets."""
     day.plane.encrypt_with("second", "first")
     for number in (0, 1):
         with Writers(day, f"restart-{number}", apis=(1 - number,)) as writers:

@@ -1,4 +1,4 @@
-"""What API servers say of their datastore: how long its calls took, and what went wrong."""
+"""Analysis of the API servers' metrics and logs: datastore latencies and errors."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SUM = re.compile(
 
 @dataclass(frozen=True)
 class Latency:
-    """Of one kind of call; the percentile is the upper end of the bucket that it is in."""
+    """The latency of one kind of call. The p99 is the upper bound of its histogram bucket."""
 
     calls: int
     mean_ms: float
@@ -28,14 +28,14 @@ class Latency:
 
 
 class Calls:
-    """The calls that API servers have made of their datastore, over several processes."""
+    """The datastore calls of the API servers, summed over their processes."""
 
     def __init__(self) -> None:
         self._buckets: defaultdict[str, Counter[float]] = defaultdict(Counter)
         self._sums_s: Counter[str] = Counter()
 
     def add(self, metrics: str) -> None:
-        """Add what a process that ends, or the day with it, has counted since its start."""
+        """Add the /metrics text of one API server process, taken at the end of its run."""
         for operation, end_s, count in BUCKET.findall(metrics):
             self._buckets[operation][float(end_s)] += int(float(count))
         for operation, sum_s in SUM.findall(metrics):
@@ -52,11 +52,11 @@ class Calls:
         return found
 
 
-# An API server makes this namespace while controllers of its own write to it already. They get
-# 50 ms of grace, and try again: a race that is lost on etcd as well. ``unseen`` finds what a
-# datastore would do wrong.
+# An API server creates this namespace while its own controllers already write to it. They get 50 ms
+# of grace and then retry, a race that is also lost on etcd. ``count_stale_reads`` detects the case
+# in which the datastore is at fault.
 EARLY = "EARLY"
-# What depends on who comes first, whatever the datastore: one word stands for all its texts.
+# Errors that depend on timing, with any datastore. Each key stands for all texts that match.
 CHANCES = {
     # A leader is killed, members are restarted, and so are API servers.
     "AWAY": re.compile(
@@ -65,7 +65,7 @@ CHANCES = {
         r"|context (deadline exceeded|canceled)|error reading from server|server is shutting down"
         r"|Timeout or abort while handling|Post-timeout activity|(TLS handshake|Handler) timeout"
     ),
-    # Two write the same object, and one tries again.
+    # Two clients write the same object, and one retries.
     "CONFLICT": re.compile(r"the object has been modified"),
     EARLY: re.compile(r'namespaces \\"kube-system\\" not found'),
 }
@@ -78,7 +78,7 @@ SAID = re.compile(r"^[EF]\d{4} \S+ +\d+ ([^:\]]+):\d+\] (.*)$")
 
 
 def kinds(log: Iterable[str]) -> Counter[str]:
-    """Return the errors in an API server's log by kind: without names, numbers and times."""
+    """Count the errors in an API server's log by kind, ignoring ids, numbers and times."""
     found: Counter[str] = Counter()
     for line in log:
         if said := SAID.match(line):
@@ -89,15 +89,16 @@ def kinds(log: Iterable[str]) -> Counter[str]:
 
 
 def unseen(audit: Iterable[str]) -> int:
-    """Return how many reads missed the namespace kube-system after it had been made.
+    """Return how many reads did not find the namespace kube-system after it was created.
 
-    ``audit`` are events of API servers on one machine, a line each. Nobody deletes this namespace.
+    ``audit`` has one audit event per line, from API servers on one machine. The namespace is never
+    deleted.
     """
     made: list[str] = []
     missed: list[str] = []
     for line in audit:
         event = json.loads(line)
-        code = event.get("responseStatus", {}).get("code")  # none if the client went away
+        code = event.get("responseStatus", {}).get("code")  # missing if the client disconnected
         if event["objectRef"].get("name") != "kube-system":
             continue
         if event["verb"] == "create" and code == http.HTTPStatus.CREATED:

@@ -1,7 +1,7 @@
-"""What the kubelets of all nodes tell the API server, without a container anywhere.
+"""A fake kubelet for all nodes, which runs no containers.
 
-``python -m tests.kubernetes.kubelet PORT CA_FILE TOKEN_FILE`` renews the lease of each node, says
-that pods run as soon as they have a node, and lets them go when they shall.
+``python -m tests.kubernetes.kubelet PORT CA_FILE TOKEN_FILE`` renews each node's lease, reports
+pods as running as soon as they are scheduled, and completes their deletion.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def now() -> str:
 
 
 def renew(api: Api, node: str) -> None:
-    """Renew the lease of a node, or make it."""
+    """Renew a node's lease, creating it if necessary."""
     spec = {"holderIdentity": node, "leaseDurationSeconds": 40, "renewTime": now()}
     try:
         api.call("PATCH", f"{LEASES}/{node}", {"spec": spec}, MERGE)
@@ -40,13 +40,13 @@ def renew(api: Api, node: str) -> None:
 
 
 def is_ready(one: dict[str, Any]) -> bool:
-    """Tell whether the status of a node or pod says so."""
+    """Return whether a node or pod has the condition Ready."""
     conditions = one["status"].get("conditions", ())
     return any(said["type"] == "Ready" and said["status"] == "True" for said in conditions)
 
 
 def speak_up(api: Api, node: dict[str, Any]) -> None:
-    """Say that a node is ready where controllers, having heard nothing for long, said it is not."""
+    """Mark a node as ready again if the controllers have marked it as not ready."""
     if not is_ready(node):
         ready = {"type": "Ready", "status": "True", "reason": "KubeletReady"}
         path = f"/api/v1/nodes/{node['metadata']['name']}/status"
@@ -54,7 +54,7 @@ def speak_up(api: Api, node: dict[str, Any]) -> None:
 
 
 def renew_all(api: Api) -> None:
-    """Renew all leases, again and again."""
+    """Renew the leases of all nodes periodically, forever."""
     while True:
         began_s = time.monotonic()
         try:
@@ -67,7 +67,7 @@ def renew_all(api: Api) -> None:
 
 
 def attend(api: Api, pod: dict[str, Any]) -> None:
-    """Do what a pod's state asks for."""
+    """Complete a pod's deletion, or report the pod as running."""
     head = pod["metadata"]
     path = f"/api/v1/namespaces/{head['namespace']}/pods/{head['name']}"
     try:
@@ -80,7 +80,7 @@ def attend(api: Api, pod: dict[str, Any]) -> None:
             status = {"phase": "Running", "conditions": conditions, "startTime": now()[:19] + "Z"}
             api.call("PATCH", f"{path}/status", {"status": status}, MERGE)
     except Refused as error:
-        if error.status not in (404, 409):  # it has gone, or another one has its name
+        if error.status not in (404, 409):  # the pod is gone, or another one has its name
             print(error, file=sys.stderr, flush=True)
 
 
@@ -95,7 +95,8 @@ def main() -> None:
                     for event in events:
                         if event["type"] in ("ADDED", "MODIFIED"):
                             pool.submit(attend, api, event["object"])
-            except (Refused, OSError, ValueError) as error:  # the API server ends or restarts
+            # The API server is stopping or restarting.
+            except (Refused, OSError, ValueError) as error:
                 print(error, file=sys.stderr, flush=True)
             time.sleep(RETRY_S)
 

@@ -1,6 +1,6 @@
-"""A control plane on this machine: API servers, controllers, scheduler, and kubelets of a kind.
+"""A local control plane: API servers, controller manager, scheduler and a fake kubelet.
 
-Everything listens on loopback, and each process is ended by its own id.
+Everything listens on loopback, and each process is stopped by its own pid.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from tests.kubernetes.programs import Programs
 
 READY_TIMEOUT_S = 180.0
 EVENT_TTL_S = 60
-STOP_TIMEOUT_S = 15.0  # it waits a minute for watches that nobody ends
-PORTS = (15_000, 20_000)  # apart from those of the members, which do not listen yet
-ADVERTISED = "192.0.2."  # for documentation: nobody has it; loopback is refused there
+STOP_TIMEOUT_S = 15.0  # an API server would wait a minute for open watches
+PORTS = (15_000, 20_000)  # separate from the members' ports, which are not bound yet
+ADVERTISED = "192.0.2."  # a range reserved for documentation; loopback is not accepted
 REVIVALS = 9
 AUDIT = "audit-{}.log"
-# They end themselves when their API server is away for longer, and then wait for their own lease.
+# Controllers exit when their API server is down for longer, and then wait for their own lease.
 PATIENT = ("--leader-elect-lease-duration=30s", "--leader-elect-renew-deadline=25s")
 BUSY = ("--kube-api-qps=500", "--kube-api-burst=1000")
 
 
 class Process:
-    """One program and its log, which goes on over restarts."""
+    """One control plane process, whose log is appended to across restarts."""
 
     def __init__(self, name: str, command: Sequence[str], folder: Path) -> None:
         self.name = name
@@ -61,13 +61,13 @@ class Process:
             )
 
     def require(self) -> None:
-        """Raise NeverHappened, with the end of its log, if it has ended by itself."""
+        """Raise NeverHappened, with the end of the log, if the process has exited."""
         if self._running is not None and self._running.poll() is not None:
             tail = self.log.read_text(errors="replace")[-2000:]
             raise NeverHappened(f"{self.name} ended with {self._running.returncode}:\n{tail}")
 
     def revive(self) -> None:
-        """Start it again, as a service manager does, if it has ended; not without end."""
+        """Restart the process if it has exited, as a service manager does, up to a limit."""
         if self._running is not None and self._running.poll() is not None:
             if self._revivals == REVIVALS:
                 self.require()
@@ -75,7 +75,7 @@ class Process:
             self.start()
 
     def stop(self) -> None:
-        """End it in good order, or else by force."""
+        """Stop the process with SIGTERM, and kill it if that takes too long."""
         if self._running is None:
             return
         self._running.send_signal(signal.SIGTERM)
@@ -91,10 +91,10 @@ class Process:
 
 
 class Plane:
-    """Up to two API servers, and all that works through the first; a context manager."""
+    """Up to two API servers, and the components that use the first. A context manager."""
 
     def __init__(self, programs: Programs, store: Sequence[str], folder: Path) -> None:
-        """``store`` are the flags with which an API server finds its datastore."""
+        """``store`` has the flags with which an API server connects to its datastore."""
         folder.mkdir()
         self._programs = programs
         self._folder = folder
@@ -146,9 +146,9 @@ class Plane:
         self.encrypt_with("first", "second")
 
     def encrypt_with(self, *names: str) -> None:
-        """Let secrets be written with the key of the first name, and read with all.
+        """Configure the keys for secrets: the first one encrypts, and all of them decrypt.
 
-        An API server reads this at its start.
+        An API server reads this configuration when it starts.
         """
         keys = [{"name": name, "secret": self._key(name)} for name in names]
         providers = [{"aescbc": {"keys": keys}}, {"identity": {}}]
@@ -167,7 +167,7 @@ class Plane:
 
     def _apiserver(self, number: int, port: int, store: Sequence[str]) -> list[str]:
         pair = self._ca.issue(f"apiserver-{number}")
-        # Its lease is named for the host, and this host has two.
+        # The identity lease is named after the host, and this host runs two API servers.
         gates = "APIServerIdentity=false,UnknownVersionInteroperabilityProxy=false"
         second = [f"--feature-gates={gates}"] if number > 1 else []
         return [
@@ -194,7 +194,7 @@ class Plane:
         ]
 
     def _workers(self) -> list[Process]:
-        """Return what works through the first API server."""
+        """Return the controller manager, scheduler and kubelet of the first API server."""
         config = {
             "apiVersion": "v1",
             "kind": "Config",
@@ -216,7 +216,7 @@ class Plane:
         found = []
         own = {"kube-controller-manager": ["--service-account-private-key-file=accounts.key"]}
         for name in ("kube-controller-manager", "kube-scheduler"):
-            silent = "--secure-port=0"  # nobody asks them
+            silent = "--secure-port=0"  # they need no HTTPS endpoint
             flags = [f"--kubeconfig={path}", *BUSY, *PATIENT, silent, *own.get(name, ())]
             command = [str(self._programs.folder / name), *flags]
             found.append(Process(name, command, self._folder))
@@ -227,7 +227,7 @@ class Plane:
         return found
 
     def start(self) -> None:
-        """Start one API server and all that works through it; return when it all does."""
+        """Start the first API server and its components, and wait until they work."""
         self.serve(0)
         for worker in self.workers:
             worker.start()
@@ -235,14 +235,14 @@ class Plane:
         self.until(lambda: self.apis[0].get(account), "the default service account")
 
     def serve(self, number: int) -> None:
-        """Start an API server and return when it is ready."""
+        """Start an API server, and wait until it is ready."""
         self.apiservers[number].start()
 
         ready = f"API server {number + 1} is ready"
         self.until(lambda: self.apis[number].text("GET", "/readyz") == b"ok", ready)
 
     def until(self, condition: object, what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Return once ``condition`` holds; a refused call is a no."""
+        """Wait until ``condition`` holds; a failed API call counts as false."""
         assert callable(condition)
 
         def holds() -> bool:
@@ -258,12 +258,12 @@ class Plane:
         eventually(holds, what, timeout_s, poll_s=0.2)
 
     def end(self, number: int) -> None:
-        """Stop an API server in good order, and keep its figures."""
+        """Collect an API server's metrics, then stop it gracefully."""
         self.note_calls(number)
         self.apiservers[number].stop()
 
     def note_calls(self, number: int) -> None:
-        """Add what an API server has counted since its start; once, when it has nothing to do."""
+        """Add an API server's datastore metrics. Call this once per process, when it is idle."""
         self.calls.add(self.apis[number].text("GET", "/metrics").decode())
 
     def errors(self) -> Counter[str]:

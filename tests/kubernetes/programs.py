@@ -1,7 +1,7 @@
-"""Kubernetes' own programs: built of its Go modules, or what conda-forge has of them.
+"""The Kubernetes binaries: built from their Go modules, or installed from conda-forge.
 
-The module in ``control_plane/`` requires k8s.io/kubernetes, and replaces each module that its
-repository publishes apart by the published one. A build takes half an hour on two cores, once.
+The module in ``control_plane/`` requires k8s.io/kubernetes, and replaces each of its staging
+modules with the published one. The first build takes half an hour on two cores.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True)
 class Programs:
-    """Where Kubernetes' programs lie."""
+    """The directory and version of the Kubernetes binaries."""
 
     folder: Path
     version: str
 
 
 def programs(build_minutes: float, say: Say) -> Programs:
-    """Return the newest that can be had here, and say what can not; raises NotBuilt for none."""
+    """Return the newest available binaries, logging any fallback; raise NotBuilt if none."""
     deadline_s = time.monotonic() + build_minutes * 60
 
     def make(folder: Path) -> None:
@@ -52,7 +52,7 @@ def programs(build_minutes: float, say: Say) -> Programs:
 
 
 def _compile(name: str, folder: Path, deadline_s: float, say: Say) -> None:
-    """Build one program at the lowest priority; say once a minute that it goes on."""
+    """Build one binary at the lowest priority, logging progress once a minute."""
     major, minor, _ = VERSION.split(".")
     told = {"gitVersion": f"v{VERSION}", "gitMajor": major, "gitMinor": minor}
     stamps = [f"-X k8s.io/component-base/version.{key}={value}" for key, value in told.items()]

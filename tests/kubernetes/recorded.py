@@ -1,7 +1,7 @@
-"""Calls that kube-apiserver made of its datastore, and what etcd answered, in ``calls.jsonl``.
+"""Replay of the datastore calls of kube-apiserver, recorded with etcd in ``calls.jsonl``.
 
-Asked in their order of a new server, they have the same answers: revisions count writes. Ids of
-leases are a server's own, and stand for each other by when they were granted.
+Replayed in order on a new server, the calls must get the same responses, because revisions count
+writes. Lease ids differ between servers, and are matched by the order of their grants.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ SERVICES = rpc.DESCRIPTOR.services_by_name
 
 @dataclass
 class Call:
-    """A request of a method, as in KV/Txn, and its answer, or else the error.
+    """One recorded call: its method (such as KV/Txn), request, and response or error.
 
-    An answer in parts is one here: how it is parted is a server's own affair.
+    A streamed response is merged into one message, because servers may split it differently.
     """
 
     method: str
@@ -40,13 +40,13 @@ class Call:
     error: str = ""
 
     def line(self) -> str:
-        """Return it as a line of the file."""
+        """Return the call as a line of ``calls.jsonl``."""
         answer = None if self.answer is None else _text(self.answer)
         return json.dumps([self.method, _text(self.request), answer, self.error])
 
 
 def read() -> list[Call]:
-    """Return the calls of the file."""
+    """Return the calls recorded in ``calls.jsonl``."""
     found = []
     for line in FILE.read_text().splitlines():
         method, request, answer, error = json.loads(line)
@@ -57,8 +57,8 @@ def read() -> list[Call]:
 
 
 def types(method: str) -> tuple[Any, Any]:
-    """Return the types of a method's request and answer."""
-    if method == WATCH:  # a request makes one watcher, and its answers are its events
+    """Return the types of a method's request and response."""
+    if method == WATCH:  # a request creates one watcher, and the response has its events
         return rpc.WatchCreateRequest, rpc.WatchResponse
     service, name = method.split("/")
     described = SERVICES[service].methods_by_name[name]
@@ -70,21 +70,22 @@ def _text(message: Any) -> str:
 
 
 class Again:
-    """Asks a server what another was asked before, with its own revisions and leases."""
+    """Replays recorded calls on a server, translating revisions and lease ids."""
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.insecure_channel(address, options=CHANNEL_OPTIONS)
-        self._former = [0]  # revisions there, and what they are here
+        self._former = [0]  # recorded revisions; the next list has this server's
         self._here = [1]
-        self._granted: dict[int, int] = {}  # leases there by their number
-        self._ids: dict[int, int] = {}  # numbers by their ids here
+        self._granted: dict[int, int] = {}  # recorded lease id -> grant number
+        self._ids: dict[int, int] = {}  # this server's lease id -> grant number
         self._watches: list[tuple[Call, Stream]] = []
 
     def ask(self, calls: Sequence[Call]) -> list[Call]:
-        """Return the same calls with the answers of this server, and leases by their numbers."""
+        """Return the calls with this server's responses, and with leases as grant numbers."""
         with self._channel, ExitStack() as watching:
             found = [self._one(call, watching) for call in calls]
-            # A watch from the next revision on is told of no progress before there is one.
+            # A watch from the next revision gets no progress notification until that revision
+            # exists.
             joined(self._stub("KV/Put")(iter([rpc.PutRequest(key=b"end")]), timeout=TIMEOUT_S))
             for call, stream in self._watches:
                 call.answer = self._clean(_events(stream))
@@ -117,7 +118,7 @@ class Again:
         return made
 
     def _stub(self, method: str) -> Any:
-        # Whether one or several messages go either way makes no difference on the wire.
+        # Unary and streaming calls are the same on the wire.
         return self._channel.stream_stream(
             f"/etcdserverpb.{method}",
             request_serializer=lambda message: message.SerializeToString(),
@@ -125,7 +126,7 @@ class Again:
         )
 
     def _learn(self, answer: Any, former: Any) -> None:
-        """Note which revision and lease here is which there."""
+        """Map the revision or lease id of a recorded response to that of this server."""
         if isinstance(answer, rpc.LeaseGrantResponse):
             number = len(self._ids) + 1
             self._granted[former.ID], self._ids[answer.ID] = number, number
@@ -136,7 +137,7 @@ class Again:
                 self._here.append(answer.header.revision)
 
     def _revision(self, former: int) -> int:
-        """Return what stood here when the other was at this revision."""
+        """Return this server's revision that corresponds to a recorded one."""
         return self._here[bisect.bisect_right(self._former, former) - 1]
 
     def _translate(self, request: Any) -> None:
@@ -151,7 +152,7 @@ class Again:
                 part.revision = self._revision(part.revision)
 
     def _clean(self, answer: Any) -> Any:
-        """Return an answer without what is each server's own."""
+        """Normalize a response by removing server-specific ids and the term."""
         for part in _parts(answer):
             if isinstance(part, rpc.ResponseHeader):
                 part.cluster_id = part.member_id = part.raft_term = 0
@@ -163,7 +164,7 @@ class Again:
 
 
 def joined(parts: Iterable[Any]) -> Any:
-    """Return the one message that the parts of an answer make."""
+    """Merge the parts of a streamed response into one message."""
     first, *others = parts
     for part in others:
         first.MergeFrom(part)
@@ -190,7 +191,7 @@ def _copy(message: Any) -> Any:
 
 
 def _parts(message: Any) -> Iterator[Any]:
-    """Give a message and all messages in it."""
+    """Yield a message and, recursively, all messages nested in it."""
     yield message
     for described, value in message.ListFields():
         if described.type == described.TYPE_MESSAGE:

@@ -1,8 +1,8 @@
-"""Writes ``calls.jsonl`` anew: ``python -m tests.kubernetes.recording``.
+"""``python -m tests.kubernetes.recording``: regenerate ``calls.jsonl``.
 
-It stands between an API server and the real etcd while both live a tiny day. Of what was said there
-it keeps the calls of a few keys, such that every kind of call is among them, and asks a new etcd
-these again, one after the other: what that answers is in the file.
+A proxy records the calls between an API server and the real etcd during a tiny workload. The calls
+for a few keys are selected, so that every kind of call is included. They are then replayed in order
+on a new etcd, whose responses go into the file.
 """
 
 from __future__ import annotations
@@ -47,24 +47,24 @@ from tests.kubernetes.recorded import FILE, WATCH, Again, Call, joined, types
 
 TINY = Size(2, 4, 4, 2, 16, 3, 1, 20, 2, 4, page=7)
 LEFT_OUT = (upgraded, doubled, restarted, killed, replaced)
-ANY_PINGS = ("grpc.http2.max_ping_strikes", 0)  # an API server sends them twice a minute
+ANY_PINGS = ("grpc.http2.max_ping_strikes", 0)  # an API server pings twice a minute
 COMPACT = "--etcd-compaction-interval=30s"
 CHANGES = 40
-RECORDED = ("KV", "Lease", "Watch")  # Status tells of a server, not of data
-PER_KIND = 2  # calls that are kept, each with the history of its key
-UNDER_A_PREFIX = 2  # keys that are kept for what reads or watches all of them
-TOLD = 3  # of each of them to a watch: that it was made, changed, deleted
-VALUE_BYTES = 24  # of each value; what is in it makes no difference
-LEASE_S = 3600  # none shall end while a busy machine asks again
+RECORDED = ("KV", "Lease", "Watch")  # Status describes a server, not its data
+PER_KIND = 2  # calls selected, each with the history of its key
+UNDER_A_PREFIX = 2  # keys selected for a range read or watch
+TOLD = 3  # writes per key for a watch: create, update, delete
+VALUE_BYTES = 24  # values are truncated, since their content is irrelevant
+LEASE_S = 3600  # no lease may expire during a replay on a busy machine
 
 
 class Recorder(grpc.GenericRpcHandler):  # type: ignore[type-arg]
-    """Passes every call on as it is, and keeps what was said."""
+    """A gRPC proxy that forwards every call unchanged and records it."""
 
     def __init__(self, target: ServerProcess) -> None:
         self._target = target
         self._channel: Any = None
-        self.calls: list[Call] = []  # in the order of their answers
+        self.calls: list[Call] = []  # in the order of their responses
 
     def service(self, details: grpc.HandlerCallDetails) -> Any:
         method = details.method.removeprefix("/etcdserverpb.")
@@ -72,7 +72,7 @@ class Recorder(grpc.GenericRpcHandler):  # type: ignore[type-arg]
         async def forward(
             requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext[bytes, bytes]
         ) -> AsyncIterator[bytes]:
-            if self._channel is None:  # it belongs to the loop that serves
+            if self._channel is None:  # the channel must be created on the serving loop
                 assert self._target.credentials is not None
                 self._channel = grpc.aio.secure_channel(
                     self._target.address.client, self._target.credentials, options=CHANNEL_OPTIONS
@@ -112,7 +112,7 @@ class Recorder(grpc.GenericRpcHandler):  # type: ignore[type-arg]
 
 @contextmanager
 def recording(target: ServerProcess) -> Iterator[tuple[str, Recorder]]:
-    """Give an address that stands for ``target``, and what is said there."""
+    """Run a recording proxy for ``target``; yield its address and the recorder."""
     recorder = Recorder(target)
     address = f"127.0.0.1:{next(free_ports())}"
     ended: Future[None] = Future()
@@ -134,9 +134,9 @@ def recording(target: ServerProcess) -> Iterator[tuple[str, Recorder]]:
         thread.join()
 
 
-# --- what the day has not ----------------------------------------------------------------------
+# --- extra steps for the recording ----------------------------------------------------------------
 def contended(day: Day) -> None:
-    """Change one object from all sides: most find another revision than they thought."""
+    """Patch one object concurrently, so that most transactions fail their comparison."""
     path = f"{DEFAULT}/configmaps"
     day.call("POST", path, config_map("contended"))
     spread(lambda number: day.call("PATCH", f"{path}/contended", _entry(number), MERGE), CHANGES)
@@ -147,7 +147,7 @@ def _entry(number: int) -> dict[str, object]:
 
 
 def looked_back(day: Day) -> None:
-    """List at a revision from before the API server's start, which is not in its memory."""
+    """List at a revision from before the API server's start, which is not in its cache."""
     path = f"{DEFAULT}/configmaps"
     former = day.api.get(path)["metadata"]["resourceVersion"]
     day.call("POST", path, config_map("later"))
@@ -158,9 +158,9 @@ def looked_back(day: Day) -> None:
     day.api.get(f"{path}?limit=2&continue={page['metadata']['continue']}")
 
 
-# --- what is characteristic ---------------------------------------------------------------------
+# --- selecting representative calls ---------------------------------------------------------------
 def kind(call: Call) -> Hashable:
-    """Return what a call has in common with others that differ in keys, values and numbers."""
+    """Return a signature that is equal for calls that differ only in keys, values and numbers."""
     answer, told = call.answer, None
     if answer is not None:
         found = getattr(answer, "range_response", answer)
@@ -182,7 +182,7 @@ def _shape(message: Any) -> Hashable:
 
 
 def reduced(calls: Sequence[Call]) -> list[Call]:
-    """Return a few calls of each kind, and all writes to their keys before them."""
+    """Return a few calls of each kind, and all earlier writes to their keys."""
     seen: Counter[Hashable] = Counter()
     wanted: set[int] = set()
     writes: dict[bytes, list[int]] = {}
@@ -196,7 +196,7 @@ def reduced(calls: Sequence[Call]) -> list[Call]:
         if seen[what] <= PER_KIND:
             wanted.add(at)
             for key in _keys(call.request, writes):
-                # What a watch tells comes later; all else is about what was before.
+                # A watch needs the writes that follow it; other calls need the earlier ones.
                 before = [one for one in writes[key] if one <= at]
                 wanted.update(writes[key][:TOLD] if call.method == WATCH else before)
     for at in sorted(wanted):
@@ -212,7 +212,7 @@ def _grants(call: Call) -> bool:
 
 
 def _keys(request: Any, written: dict[bytes, list[int]]) -> list[bytes]:
-    """Return the keys that a request is about, of a prefix the first that were written."""
+    """Return the written keys that a request touches; for a range, only the first few."""
     if isinstance(request, rpc.TxnRequest):
         return [key for key in (request.compare[0].key,) if key in written]
     if not isinstance(request, rpc.RangeRequest | rpc.WatchCreateRequest):

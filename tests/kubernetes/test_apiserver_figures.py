@@ -1,4 +1,4 @@
-"""What the logs and metrics of API servers are taken to say."""
+"""Parsing of the API servers' logs, metrics and audit events."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ etcd_request_duration_seconds_count{group="",operation="get",resource="pods"} 10
 """
 
 
-def test_errors_are_of_one_kind_whatever_their_numbers_and_how_the_store_was_away() -> None:
+def test_errors_that_differ_in_numbers_or_outage_texts_are_one_kind() -> None:
     assert sorted(kinds(LOG.splitlines()).values()) == [1, 2, 2]
 
 
@@ -48,7 +48,7 @@ def _audited(verb: str, code: int, asked: int, answered: int) -> str:
 
 
 @pytest.mark.parametrize(("asked", "missed"), [(10, 0), (25, 0), (31, 1)])
-def test_only_a_read_from_after_the_write_has_to_see_it(asked: int, missed: int) -> None:
+def test_only_a_read_that_starts_after_the_write_counts_as_stale(asked: int, missed: int) -> None:
     made = _audited("create", 201, 20, 30)
     found = _audited("get", 200, 50, 60)
     assert unseen([_audited("get", 404, asked, 40), made, found]) == missed

@@ -1,4 +1,4 @@
-"""What kube-apiserver asks, this server answers as etcd does."""
+"""This server responds to kube-apiserver's recorded calls as etcd does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.kubernetes.recorded import Again, read
 
 
 @pytest.mark.process
-def test_an_api_servers_calls_are_answered_as_by_etcd() -> None:
+def test_replayed_calls_get_etcds_responses() -> None:
     recorded = read()
     assert {call.method for call in recorded} >= {"KV/Txn", "KV/Range", "Watch/Watch"}
     with Cluster(under_test(), 1) as cluster:

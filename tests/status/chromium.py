@@ -1,7 +1,7 @@
-"""A browser for tests: Chromium without a window, told what to do over two pipes.
+"""A headless Chromium for tests, controlled over two pipes.
 
-It speaks the DevTools protocol, so that one process shows a page in the dark and on a phone, and
-tells what the page has asked of the network and complained of.
+It uses the DevTools protocol, so one process can emulate dark mode and a phone, and can report the
+page's network requests and errors.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FLAGS: Final = (
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
     *("--disable-extensions", "--no-proxy-server", "--remote-debugging-pipe"),
 )
-# Chromium reads from the descriptor 3 and writes to 4, which Popen can not promise.
+# Chromium reads from descriptor 3 and writes to 4, which Popen cannot guarantee.
 BEGIN: Final = """import os, sys
 from fcntl import F_DUPFD, fcntl
 ends = [fcntl(int(end), F_DUPFD, 10) for end in sys.argv[1:3]]
@@ -38,11 +38,11 @@ CHROMIUM: Final = program("chromium", "chromium")
 
 
 class Chromium:
-    """One browser with one page; a context manager that ends what it started."""
+    """One browser with one page. As a context manager, it stops the browser on exit."""
 
     def __init__(self) -> None:
-        self.requests: list[str] = []  # the URLs that pages have asked for
-        self.complaints: list[str] = []  # errors of scripts, and what the policy has kept out
+        self.requests: list[str] = []  # the URLs that pages have requested
+        self.complaints: list[str] = []  # script errors and policy violations
         self._profile = tempfile.TemporaryDirectory(
             prefix="dqlite-chromium-", ignore_cleanup_errors=True
         )
@@ -50,7 +50,7 @@ class Chromium:
         self._in, replies = os.pipe()
         flags = [*FLAGS, f"--user-data-dir={self._profile.name}"]
         if os.geteuid() == 0:
-            flags.append("--no-sandbox")  # it starts for root in no other way
+            flags.append("--no-sandbox")  # required to start as root
         self._process = subprocess.Popen(
             [sys.executable, "-SIc", BEGIN, str(theirs), str(replies), "chromium", *flags],
             pass_fds=(theirs, replies),
@@ -85,7 +85,7 @@ class Chromium:
         self._profile.cleanup()
 
     def call(self, method: str, **parameters: Any) -> Any:
-        """Return what a method of the protocol answers."""
+        """Call a DevTools method, and return its result."""
         self._calls += 1
         message = {"id": self._calls, "method": method, "params": parameters}
         if self._session:
@@ -118,9 +118,9 @@ class Chromium:
         elif event == "Log.entryAdded" and told["entry"]["level"] == "error":
             self.complaints.append(f"{told['entry']['text']} {told['entry'].get('url')}")
 
-    # --- what a person does ---------------------------------------------------------------------
+    # --- user actions -----------------------------------------------------------------------------
     def look(self, *, width: int = 1200, height: int = 900, dark: bool = False) -> None:
-        """Have a screen of so many points, and a taste for light or dark."""
+        """Set the viewport size and the preferred color scheme."""
         self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -144,7 +144,7 @@ class Chromium:
         return answer["result"].get("value")
 
     def wait(self, condition: str) -> None:
-        """Return when an expression is true in the page."""
+        """Wait until a JavaScript expression is true in the page."""
         deadline_s = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline_s:
             if self.run(f"!!({condition})"):
@@ -153,13 +153,13 @@ class Chromium:
         raise NeverHappened(f"{condition}; there is: {self.text()}")
 
     def text(self) -> str:
-        """Return what can be read on the page."""
+        """Return the visible text of the page."""
         found = self.run("document.body?.innerText ?? ''")
         assert isinstance(found, str)
         return found
 
     def picture(self) -> bytes:
-        """Return the page, as long as it is, as a PNG."""
+        """Return a screenshot of the full page as a PNG."""
         size = self.call("Page.getLayoutMetrics")["cssContentSize"]
         clip = {"x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1}
         shot = self.call("Page.captureScreenshot", captureBeyondViewport=True, clip=clip)

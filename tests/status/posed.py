@@ -1,4 +1,4 @@
-"""A cluster that has run for an hour, as its members would report it: for pictures and texts."""
+"""Fake reports of a cluster that has run for an hour, for screenshots and tests."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def report(
     now: Mapping[str, float] | None = None,
     **status: Any,
 ) -> MemberReport:
-    """Return what a member says; the first one leads."""
+    """Return a fake report of one member. The first member is the leader."""
     lines = hour or {}
     known = {name: line[-1] for name, line in lines.items()}
     fields = {"leader": 1, "raftIndex": 100, "raftAppliedIndex": 100, "raftTerm": 2} | status
@@ -65,7 +65,7 @@ def report(
 
 
 def busy_hour(member_id: int, seed: int = 7) -> dict[str, Line]:
-    """Return the samples of a member of a site that is at work."""
+    """Return an hour of samples for a member of a busy cluster."""
     random = Random(seed)  # the same writes on all members
     applied, lines = 40_000.0, []
     for at in range(RETAINED_SAMPLES):
@@ -102,7 +102,7 @@ def busy_hour(member_id: int, seed: int = 7) -> dict[str, Line]:
 
 
 def site(*, trouble: bool = False) -> dict[str, Any]:
-    """Return what is shown of three members after a busy hour; in ``trouble`` one is gone."""
+    """Return the overview of three busy members; with ``trouble``, one of them is down."""
     names = ["shop-1", "shop-2", "shop-3"]
     status: dict[str, Any] = {
         "raftIndex": 52_213,

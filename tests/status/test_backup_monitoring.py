@@ -1,4 +1,4 @@
-"""Real servers report a failing backup destination everywhere, and recover with it."""
+"""Real servers report a failing backup destination everywhere, until it recovers."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from tests.kit.posing_servers import Pose, posing
 from tests.status import posed
 
 DEAD = (CONNECTION_REFUSED_REASON, "no connection (No route to host)", "no such host (not known)")
-# A process is running there or, for the last, only a peer connection has failed.
+# These show a running process or, for the last, only a failed peer connection.
 NOT_PROVEN_DEAD = (NO_RESPONSE_TEXT, "its certificate has expired", PEER_UNREACHABLE_REASON)
 
 

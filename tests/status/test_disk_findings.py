@@ -1,4 +1,4 @@
-"""What `status` and the status page say about low disks."""
+"""Findings and tiles about low disk space, in `status` and on the status page."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MIB = posed.MIB
 
 
 def shown(available_mib: int, *errors: str) -> dict[str, Any]:
-    """Return the page of a server that has heard of the disk of n2, which it cannot ask."""
+    """Return the overview of n1, which has a second-hand report about the disk of n2."""
     report = posed.report(["n1", "n2"], 1, errors=errors)
     for member_id, mib in ((1, 900), (2, available_mib)):
         disk = DiskSpace(member_id=member_id, available_bytes=mib * MIB, capacity_bytes=1000 * MIB)
@@ -45,7 +45,7 @@ def test_the_fullest_disk_has_a_tile_and_a_finding_when_it_is_low(
 
 
 @pytest.mark.parametrize(("available_mib", "advises_disarming"), [(10, False), (500, True)])
-def test_only_the_alarm_of_the_quota_is_to_be_disarmed(
+def test_disarming_is_advised_only_for_a_quota_alarm(
     available_mib: int, advises_disarming: bool
 ) -> None:
     (finding,) = shown(available_mib, "memberID:2 alarm:NOSPACE ")["findings"]

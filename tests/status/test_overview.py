@@ -1,4 +1,4 @@
-"""What is said of a cluster, on the page and in a terminal."""
+"""The cluster overview, on the status page and in the terminal."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.status import posed
 
 
 def of_one(hour: dict[str, posed.Line], now: dict[str, float], **status: int) -> dict[str, str]:
-    """Return the findings of a cluster of one: what is wrong, and the remedy."""
+    """Return the findings of a single-member cluster, as a map from problem to remedy."""
     one = posed.report(["n1"], 1, hour, now, **status)
     sight = ClusterView(0.0, (one.server,), ())
     found = build_overview(sight, sight, {1: one}, 1, posed.NOW_S)["findings"]
     return {each["what"]: each["remedy"] for each in found}
 
 
-def test_a_lost_witness_is_told_as_what_it_means() -> None:
+def test_a_lost_witness_is_reported_with_its_consequence() -> None:
     one = posed.report(["n1", "n2"], 1).server
     witness = rpc_pb2.Member(ID=3, name="w", peerURLs=["http://10.0.0.3:2380"], isWitness=True)
     one.description.others.append(admin_pb2.SeenMember(id=3, connected=False))
@@ -35,7 +35,7 @@ def test_a_lost_witness_is_told_as_what_it_means() -> None:
     assert "dqlite-py member remove 3" in remedy
 
 
-def test_a_site_that_is_well_has_no_findings_and_every_figure_its_hour() -> None:
+def test_a_healthy_cluster_has_no_findings_and_an_hour_of_history_per_tile() -> None:
     now = posed.site()
     assert now["findings"] == []
     assert {one["name"]: one["value"] for one in now["figures"]} == {
@@ -53,9 +53,9 @@ def test_a_site_that_is_well_has_no_findings_and_every_figure_its_hour() -> None
     assert {len(hour) for hour in lines_of_hours} == {RETAINED_SAMPLES}
 
 
-def test_slow_calls_are_told_with_the_time_that_servers_remember() -> None:
+def test_the_slow_call_tile_names_the_period_that_it_covers() -> None:
     def told(**counted: int) -> tuple[str, str]:
-        """Return value and note for members that took so many samples, one slow call in each."""
+        """Return the tile's value and note, given each member's number of samples."""
         reports = {}
         for member_id, (name, count) in enumerate(counted.items(), 1):
             line: posed.Line = [None] * (RETAINED_SAMPLES - count) + [
@@ -76,7 +76,7 @@ def test_slow_calls_are_told_with_the_time_that_servers_remember() -> None:
     assert told(n1=0) == told(n1=1) == ("-", "counted from now on")
 
 
-def test_no_plot_ends_below_the_value_beside_it() -> None:
+def test_each_plot_ends_at_the_current_value() -> None:
     hour: dict[str, posed.Line] = {
         "sql_bytes": [348.0] * RETAINED_SAMPLES,
         "watchers": [1.0] * RETAINED_SAMPLES,
@@ -89,7 +89,7 @@ def test_no_plot_ends_below_the_value_beside_it() -> None:
     assert lines["Watchers"][::2] == ("3", 3)
 
 
-def test_who_lagged_is_seen_in_the_hour_of_that_member_alone() -> None:
+def test_lag_appears_only_in_the_history_of_the_lagging_member() -> None:
     lag = {one["name"]: one["figures"][0]["hour"] for one in posed.site()["members"]}
     assert {name for name, hour in lag.items() if any(hour)} == {"shop-3"}
     assert [at for at, value in enumerate(lag["shop-3"]) if value] == list(range(120, 135))
@@ -103,7 +103,7 @@ def test_who_lagged_is_seen_in_the_hour_of_that_member_alone() -> None:
         ({"syncing_s": [0.0, 4.0], "syncs": [0.0, 10.0]}, {}, {}, "disk takes 400 ms", "better"),
     ],
 )
-def test_what_is_wrong_is_said_with_a_remedy(
+def test_warnings_come_with_a_remedy(
     hour: dict[str, posed.Line],
     now: dict[str, float],
     status: dict[str, int],
@@ -116,7 +116,7 @@ def test_what_is_wrong_is_said_with_a_remedy(
     assert remedy in advice
 
 
-def test_a_terminal_shows_the_same_on_eighty_columns() -> None:
+def test_the_terminal_view_fits_eighty_columns() -> None:
     text = [text for _, text in render_overview(posed.site(trouble=True), 80)]
     assert text[0] == "2 things are wrong"
     assert "shop-3 (10.0.0.3:2379): the others can not reach it" in text
@@ -124,6 +124,6 @@ def test_a_terminal_shows_the_same_on_eighty_columns() -> None:
     assert max(map(len, text)) <= 80
 
 
-def test_bars_stand_for_the_highest_value_of_their_part() -> None:
+def test_each_bar_shows_the_maximum_of_its_samples() -> None:
     assert sparkline([0, 0, 7, 0, None, None, 3.5, 3.5], 4, 1) == "▁█ ▅"
     assert sparkline([1, 1], 2, 10) == "▂▂"

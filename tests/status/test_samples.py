@@ -1,4 +1,4 @@
-"""The hour that a member remembers."""
+"""A member's hour of metric history, and the modules that a server imports at start."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.kit.processes import run
 
 
 class Server:
-    """A server with a clock, whose number of watchers is the interval that it is in."""
+    """Fake metrics and a fake clock; the number of watchers equals the sample number."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0 * SAMPLE_INTERVAL_S
@@ -37,7 +37,7 @@ class Server:
         return self.samples.last_hour()["watchers"]
 
 
-def test_the_newest_sample_is_the_last_and_an_hour_is_kept() -> None:
+def test_the_history_covers_one_hour_and_ends_with_the_newest_sample() -> None:
     server = Server()
     assert server.take_at(1000) == [None] * (RETAINED_SAMPLES - 1) + [1000]
     for number in range(1001, 1000 + 2 * RETAINED_SAMPLES):
@@ -47,7 +47,7 @@ def test_the_newest_sample_is_the_last_and_an_hour_is_kept() -> None:
     )
 
 
-def test_what_was_slept_through_stays_unknown() -> None:
+def test_skipped_intervals_are_unknown() -> None:
     server = Server()
     server.take_at(1000)
     assert server.take_at(1003)[-5:] == [None, 1000, None, None, 1003]
@@ -56,13 +56,13 @@ def test_what_was_slept_through_stays_unknown() -> None:
     ]
 
 
-def test_the_hour_begins_anew_where_the_clock_is_put_back() -> None:
+def test_the_history_restarts_when_the_clock_is_set_back() -> None:
     server = Server()
     server.take_at(1000)
     assert server.take_at(900) == [None] * (RETAINED_SAMPLES - 1) + [900]
 
 
-def test_labelled_series_are_summed_up_and_histograms_have_two_parts() -> None:
+def test_labelled_series_are_summed_and_histograms_give_a_sum_and_a_count() -> None:
     server = Server()
     server.take_at(1000)
     hour = server.samples.last_hour()
@@ -71,16 +71,16 @@ def test_labelled_series_are_summed_up_and_histograms_have_two_parts() -> None:
     assert hour["leases"][-1] is None
 
 
-def test_a_server_loads_what_few_servers_need_only_when_it_is_asked_for() -> None:
+def test_a_server_does_not_import_rarely_used_modules_at_start() -> None:
     script = (
-        "import sys; from dqlite_py.cli.main import flags_of_server;"
-        "assert flags_of_server(['server', '-name', 'n1']) == {'name': 'n1'};"
+        "import sys; from dqlite_py.cli.main import parse_server_flags;"
+        "assert parse_server_flags(['server', '-name', 'n1']) == {'name': 'n1'};"
         "import dqlite_py.cli.process; print(*sys.modules)"
     )
     loaded = set(run([sys.executable, "-c", script]).stdout.split())
     ours = {name for name in loaded if name.startswith("dqlite_py.status.")}
     assert ours == {f"dqlite_py.status.{name}" for name in ("contract", "samples", "site")}
-    # Megabytes of each server, and a tenth of its start.
+    # These would cost each server megabytes, and a tenth of its start time.
     packing = {"zipfile", "shutil", "tempfile", "lzma", "pathlib"}
     others = {"click", "decimal", "difflib", "google.protobuf.json_format", "cryptography", "grpc"}
     assert not loaded & (packing | others | {"yaml"})

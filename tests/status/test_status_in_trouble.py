@@ -1,4 +1,4 @@
-"""What the status page says of real servers while others are gone."""
+"""The status page of real servers while other members are down."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def findings(member: ServerProcess) -> str:
     return "\n".join(f"{one['what']}: {one['remedy']}" for one in json.loads(body)["findings"])
 
 
-def test_it_names_who_is_gone_and_says_why_nothing_can_be_written() -> None:
+def test_the_page_names_dead_members_and_explains_a_lost_quorum() -> None:
     with Cluster() as cluster:
         first, second, third = cluster.start().members
         assert findings(third) == ""
@@ -37,7 +37,7 @@ def test_it_names_who_is_gone_and_says_why_nothing_can_be_written() -> None:
         finally:
             second.resume()
         second.kill()
-        first.restart(wait=False)  # it serves no client yet
+        first.restart(wait=False)  # it does not serve clients yet
         eventually(lambda: _is_listening(first), "the page is there")
         assert "1 of 3 voters answer" in findings(first)
         for member in (second, third):
@@ -52,7 +52,7 @@ def _is_listening(member: ServerProcess) -> bool:
         return False
 
 
-def test_a_witness_has_its_place_and_is_missed(tmp_path: Path) -> None:
+def test_a_witness_is_listed_and_its_loss_is_reported(tmp_path: Path) -> None:
     site = Site(tmp_path)
     with site.servers as servers:
         first, _ = servers.start().members

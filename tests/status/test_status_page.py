@@ -1,4 +1,4 @@
-"""The status page of a real server, in a real browser, and who may see keys and rows there."""
+"""The status page of a real server in a real browser, and the login for keys and rows."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SCREENSHOTS = Requirement(
 
 PICTURES = REPOSITORY / "docs/pictures"
 MARKUP = "<img src=x onerror=alert(1)>"
-# Of each text its contrast with what is behind it; WCAG 2.2 asks for 4.5.
+# Computes the lowest contrast of any text with its background. WCAG 2.2 requires 4.5.
 CONTRAST = """(() => {
   const parts = (color) => color.match(/[\\d.]+/g).map(Number);
   const light = ([r, g, b]) => [r, g, b]
@@ -75,7 +75,7 @@ def ask(
     more: Mapping[str, str] = MappingProxyType({}),
     **asked: str,
 ) -> tuple[int, Any]:
-    """Return status and answer of a path below /status/; ``more`` are headers."""
+    """Request a path below /status/; return the status and JSON. ``more`` are extra headers."""
     url = f"http://127.0.0.1:{member.address.metrics_port}/status/{path}?{urlencode(asked)}"
     data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
     headers = {"authorization": login, "content-type": "application/json", **more}
@@ -88,7 +88,7 @@ def ask(
             return error.code, json.load(error)
 
 
-def test_the_page_leaves_the_others_of_the_port_as_they_are(server: ServerProcess) -> None:
+def test_the_status_page_coexists_with_the_other_pages_of_the_port(server: ServerProcess) -> None:
     for path in ("/", "/status", "/metrics", "/health", "/livez", "/readyz", "/version"):
         assert page(server, path)[0] == 200, path
     for path in ("/none", "/status/none", "/status/data/none", "/status/../report.py"):
@@ -96,7 +96,7 @@ def test_the_page_leaves_the_others_of_the_port_as_they_are(server: ServerProces
 
 
 @pytest.mark.requires(CHROMIUM)
-def test_what_users_have_written_is_text_in_a_browser(server: ServerProcess) -> None:
+def test_user_data_is_rendered_as_text_and_never_as_markup(server: ServerProcess) -> None:
     url = f"http://127.0.0.1:{server.address.metrics_port}/"
     with dqlite_py.connect(f"dqlite://{server.address.client}/accounts?create=true") as connection:
         connection.execute(f'CREATE TABLE "{MARKUP}" ("{MARKUP}" TEXT)')
@@ -137,8 +137,8 @@ def test_what_users_have_written_is_text_in_a_browser(server: ServerProcess) -> 
 
 
 @pytest.mark.requires(SCREENSHOTS, CHROMIUM)
-def test_pictures_of_the_manual_are_made_anew(server: ServerProcess) -> None:
-    """Draws a posed site, so that each picture has an hour behind it and differs only by design."""
+def test_regenerate_the_screenshots_of_the_manual(server: ServerProcess) -> None:
+    """Uses fake reports, so that the screenshots have an hour of history and are reproducible."""
     url = f"http://127.0.0.1:{server.address.metrics_port}/"
     for pod in ("cache-0", "shop-0", "shop-1", "shop-2"):
         about = {"kind": "Pod", "metadata": {"name": pod, "namespace": "default"}}
@@ -169,7 +169,7 @@ def test_pictures_of_the_manual_are_made_anew(server: ServerProcess) -> None:
         (PICTURES / "keys.png").write_bytes(browser.picture())
 
 
-def test_a_terminal_shows_it_until_q_is_pressed(server: ServerProcess) -> None:
+def test_top_runs_until_q_is_pressed(server: ServerProcess) -> None:
     ours, theirs = os.openpty()
     command = [sys.executable, "-m", "dqlite_py", "top", "--endpoints", server.address.client]
     with subprocess.Popen(
@@ -184,14 +184,15 @@ def test_a_terminal_shows_it_until_q_is_pressed(server: ServerProcess) -> None:
     shown += os.read(ours, 1 << 16)
     os.close(ours)
     assert MARKUP.encode() in shown
-    assert shown.endswith(b"\x1b[?25h\x1b[?1049l")  # the screen as it was
+    assert shown.endswith(b"\x1b[?25h\x1b[?1049l")  # the screen is restored
 
 
-def test_keys_and_rows_are_for_who_knows_the_token(server: ServerProcess) -> None:
+def test_the_data_browser_requires_a_login_with_the_cluster_token(server: ServerProcess) -> None:
     assert ask(server, "login") == (200, {"users": False, "closed": ""})
     for what in ("databases", "tables", "rows", "keys", "value"):
         assert ask(server, f"data/{what}")[0] == 401
-        assert ask(server, f"data/{what}", TOKEN)[0] == 401  # it is no login by itself
+        # The cluster token is not a session token.
+        assert ask(server, f"data/{what}", TOKEN)[0] == 401
     for wrong in ("", "x", "not-the-token"):
         assert ask(server, "login", body={"name": "", "password": wrong})[0] == 401
     for bad in ([], b"[" * 60_000, b"\xff", {"name": "\ud800", "password": "x"}):
@@ -202,7 +203,7 @@ def test_keys_and_rows_are_for_who_knows_the_token(server: ServerProcess) -> Non
     assert ask(server, "now", more=browser | {"host": "elsewhere.example"})[0] == 403
     assert ask(server, "now", more=led_here)[0] == 403
     assert ask(server, "now", more=browser)[0] == 200
-    assert ask(server, "now", more={"host": "elsewhere.example"})[0] == 200  # no browser
+    assert ask(server, "now", more={"host": "elsewhere.example"})[0] == 200  # not a browser
     _, told = ask(server, "login", body={"name": "", "password": TOKEN})
     login = told["login"]
 
@@ -227,7 +228,7 @@ def test_keys_and_rows_are_for_who_knows_the_token(server: ServerProcess) -> Non
     assert ask(server, "data/rows", login, database="none", table="x", skip="-1")[0] == 400
 
 
-def test_a_table_with_more_columns_than_a_query_has_room_for(server: ServerProcess) -> None:
+def test_the_columns_of_a_very_wide_table_are_truncated(server: ServerProcess) -> None:
     columns = ", ".join(f"c{number}" for number in range(700))
     with dqlite_py.connect(f"dqlite://{server.address.client}/wide?create=true") as connection:
         connection.execute(f"CREATE TABLE wide ({columns})")
@@ -238,8 +239,8 @@ def test_a_table_with_more_columns_than_a_query_has_room_for(server: ServerProce
     assert [shown["rows"][0][at] for at in (0, 599)] == [["integer", "1", 0], ["text", "last", 0]]
 
 
-def test_users_see_what_they_may_read(server: ServerProcess) -> None:
-    """Comes last in this module: from here on the cluster has users."""
+def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess) -> None:
+    """Must be the last test in this module, because it enables authentication."""
     _, told = ask(server, "login", body={"name": "", "password": TOKEN})
     with UserClient(server.address.client) as users:
         found(users)
