@@ -41,7 +41,7 @@ class Leader:
             raise errors.RequestTimeout
         return rpc.LeaseKeepAliveResponse(ID=request.ID, TTL=9)
 
-    def renewal(self, _lease: int) -> None:
+    def start_renewal(self, _lease: int) -> None:
         return None
 
 
@@ -52,7 +52,7 @@ class Unguarded:
         self.shared: asyncio.Future[int] | None = None
         self.revision = 0
 
-    def renewal(self, lease: int) -> tuple[int, asyncio.Future[int]]:
+    def start_renewal(self, lease: int) -> tuple[int, asyncio.Future[int]]:
         self.revision += 1
         if lease == 3:
             failed: asyncio.Future[int] = asyncio.Future()

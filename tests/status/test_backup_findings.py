@@ -64,7 +64,10 @@ def test_each_kind_of_failure_is_one_finding(changes: dict[str, Any], expected: 
         {"archived_unix_s": NOW_S - 45},  # an election, then a takeover
         {"archived_unix_s": NOW_S + 3600, "snapshot_due_unix_s": NOW_S + 3600},  # clock set back
         {"archive_interval_s": 0, "archived_unix_s": 0},
-        {"snapshot_due_unix_s": NOW_S - 600, "snapshot_duration_s": 280},  # a slow link, two attempts
+        {
+            "snapshot_due_unix_s": NOW_S - 600,
+            "snapshot_duration_s": 280,
+        },  # slow link, 2 attempts
     ],
 )
 def test_a_healthy_cluster_has_no_finding(changes: dict[str, Any]) -> None:
@@ -105,7 +108,9 @@ def test_a_failing_mirror_marks_the_tiles_and_is_anonymous_when_redacted() -> No
 
 
 def test_status_and_top_show_paths_and_errors_as_text(capsys: pytest.CaptureFixture[str]) -> None:
-    failing = health(location="/mnt/\udcff\x1b[2J", archive_error="one\ntwo\x1b]0;x\x07" + "!" * 5000)
+    failing = health(
+        location="/mnt/\udcff\x1b[2J", archive_error="one\ntwo\x1b]0;x\x07" + "!" * 5000
+    )
     pose = Pose(1, "n1", backups=assess_backups_at(failing, MIB, NOW_S))
     with posing(pose, Pose(2, "n2")) as endpoints:
         assert main(["status", "--endpoints", endpoints, "-o", "json"]) == 1
