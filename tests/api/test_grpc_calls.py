@@ -62,10 +62,10 @@ class Services:
     async def range(self, request: rpc.RangeRequest, _caller: object = None) -> rpc.RangeResponse:
         return rpc.RangeResponse(header=self._header(), count=len(request.key))
 
-    async def interval(
-        self, _request: rpc.RangeRequest, _caller: object = None, *, flowing: bool
+    async def range_encoded(
+        self, _request: rpc.RangeRequest, _caller: object = None, *, allow_lazy: bool
     ) -> EncodedRangeResponse:
-        assert flowing
+        assert allow_lazy
         response = rpc.RangeResponse(header=self._header(), count=len(LARGE))
         kvs = [rpc.RangeResponse(kvs=[pair]).SerializeToString() for pair in LARGE]
         return EncodedRangeResponse(response, ChunkedMessage(kvs))

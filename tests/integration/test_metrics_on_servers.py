@@ -42,7 +42,7 @@ OPTIONS = Options(
 )
 # Tested elsewhere: these last only milliseconds, so a scrape would see them by chance.
 BRIEF = {
-    "etcd_disk_defrag_inflight": "tests/api/test_call_timing.py",
+    "etcd_disk_defrag_inflight": "tests/api/test_finished_calls.py",
     "etcd_server_snapshot_apply_in_progress_total": "tests/replica/test_replica_counters.py",
     "etcd_mvcc_db_open_read_transactions": "tests/sqlite/test_sqlite_readers.py",
 }
@@ -77,19 +77,33 @@ OF_WITNESSES = dict.fromkeys(
     "tests/integration/test_witness.py",
 )
 OF_REQUESTS = (
-    *("etcd_mvcc_put_total", "etcd_mvcc_delete_total", "etcd_mvcc_txn_total"),
-    *("etcd_mvcc_range_total", "etcd_debugging_mvcc_range_total"),
-    *("etcd_debugging_mvcc_total_put_size_in_bytes", "etcd_debugging_mvcc_current_revision"),
-    *("etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"),
-    *("etcd_server_proposals_committed_total", "etcd_server_proposals_applied_total"),
-    *("etcd_server_client_requests_total", "etcd_server_slow_apply_total"),
-    *("dqlite_apply_duration_seconds", "etcd_disk_wal_fsync_duration_seconds"),
-    *("dqlite_slow_calls_total",),
-    *("etcd_disk_wal_write_bytes_total", "etcd_network_client_grpc_sent_bytes_total"),
-    *("etcd_network_client_grpc_received_bytes_total", "etcd_network_peer_sent_bytes_total"),
-    *("etcd_network_peer_received_bytes_total", "etcd_network_peer_round_trip_time_seconds"),
-    *("grpc_server_handled_total", "grpc_server_started_total", "grpc_server_msg_received_total"),
-    *("grpc_server_msg_sent_total", "grpc_server_handling_seconds"),
+    "etcd_mvcc_put_total",
+    "etcd_mvcc_delete_total",
+    "etcd_mvcc_txn_total",
+    "etcd_mvcc_range_total",
+    "etcd_debugging_mvcc_range_total",
+    "etcd_debugging_mvcc_total_put_size_in_bytes",
+    "etcd_debugging_mvcc_current_revision",
+    "etcd_mvcc_db_total_size_in_bytes",
+    "etcd_mvcc_db_total_size_in_use_in_bytes",
+    "etcd_server_proposals_committed_total",
+    "etcd_server_proposals_applied_total",
+    "etcd_server_client_requests_total",
+    "etcd_server_slow_apply_total",
+    "dqlite_apply_duration_seconds",
+    "etcd_disk_wal_fsync_duration_seconds",
+    "dqlite_slow_calls_total",
+    "etcd_disk_wal_write_bytes_total",
+    "etcd_network_client_grpc_sent_bytes_total",
+    "etcd_network_client_grpc_received_bytes_total",
+    "etcd_network_peer_sent_bytes_total",
+    "etcd_network_peer_received_bytes_total",
+    "etcd_network_peer_round_trip_time_seconds",
+    "grpc_server_handled_total",
+    "grpc_server_started_total",
+    "grpc_server_msg_received_total",
+    "grpc_server_msg_sent_total",
+    "grpc_server_handling_seconds",
 )
 MOVES = Moves()
 MOVED, moved, is_shown = MOVES.names, MOVES.moved, MOVES.is_shown

@@ -35,7 +35,7 @@ SECTION = "## Beside etcd"
 
 @dataclass
 class Lived:
-    """The results of the workload on one datastore. ``failed`` is the error that ended it, if any."""
+    """The results of the workload on one datastore; ``failed`` is the error that ended it."""
 
     rows: dict[str, Row] = field(default_factory=dict)
     latencies: dict[str, Latency] = field(default_factory=dict)

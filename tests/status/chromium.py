@@ -22,9 +22,17 @@ from tests.kit.requirements import program
 
 TIMEOUT_S: Final = 30.0
 FLAGS: Final = (
-    *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars"),
-    *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
-    *("--disable-extensions", "--no-proxy-server", "--remote-debugging-pipe"),
+    "--headless",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--hide-scrollbars",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--disable-extensions",
+    "--no-proxy-server",
+    "--remote-debugging-pipe",
 )
 # Chromium reads from descriptor 3 and writes to 4, which Popen cannot guarantee.
 BEGIN: Final = """import os, sys
