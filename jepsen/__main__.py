@@ -117,7 +117,7 @@ def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
     chosen = [CONTROLS[name] for name in faults or CONTROLS]
     rows = [find(control, time_limit_s, seed, click.echo) for control in chosen]
     click.echo(table(rows))
-    sys.exit(0 if all(row.caught for row in rows) else 1)
+    sys.exit(0 if all(row.is_caught for row in rows) else 1)
 
 
 @main.command()

@@ -24,7 +24,7 @@ class Row:
     operations: int
 
     @property
-    def caught(self) -> bool:
+    def is_caught(self) -> bool:
         """Whether a checker reported a violation."""
         return self.verdict == "violation"
 
@@ -71,10 +71,10 @@ def table(rows: Iterable[Row]) -> str:
     ]
     for row in rows:
         control = row.control
-        found = row.kind if row.caught else f"**not caught** ({row.verdict}) {row.kind}"
+        found = row.kind if row.is_caught else f"**not caught** ({row.verdict}) {row.kind}"
         seconds = "" if row.seconds is None else row.seconds
         lines.append(
-            f"| {control.meaning} | {control.workload} | {control.nemesis} | {found} "
+            f"| {control.description} | {control.workload} | {control.nemesis} | {found} "
             f"| {seconds} | {row.operations} |"
         )
     return "\n".join(lines)

@@ -34,7 +34,7 @@ class Control:
     """A deliberate fault, its description, and the workload and nemesis that must detect it."""
 
     name: str
-    meaning: str
+    description: str
     workload: str
     nemesis: str
     install: Callable[[], None]
@@ -287,7 +287,7 @@ def _former_timeline() -> None:
 
 
 SMALL_PARTS = "small-parts"
-UNDIVIDED_BYTES = 64 << 10
+SPLIT_THRESHOLD_BYTES = 64 << 10
 PART_BYTES = 16 << 10
 
 
@@ -298,7 +298,9 @@ def _small_parts() -> None:
 
     def lowered(**limits: Any) -> ReplicaLimits:
         return ReplicaLimits(
-            multi_part_threshold_bytes=UNDIVIDED_BYTES, max_part_frames_bytes=PART_BYTES, **limits
+            multi_part_threshold_bytes=SPLIT_THRESHOLD_BYTES,
+            max_part_frames_bytes=PART_BYTES,
+            **limits,
         )
 
     _patch(server, server.ReplicaLimits, lowered)

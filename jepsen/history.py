@@ -132,7 +132,7 @@ class Operation:
         return self.invocation.value
 
     @property
-    def answer(self) -> Any:
+    def response(self) -> Any:
         """The value of the completion; None without one."""
         return None if self.completion is None else self.completion.value
 

@@ -128,11 +128,11 @@ class Matrix:
     parallel: int
     resume: bool
     again_failed: bool
-    say: Callable[[str], None]
+    log: Callable[[str], None]
     commit: str = field(default_factory=commit)
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The directory of the outcome files."""
         return results_directory() / "matrix" / f"{self.options.product}-{self.commit}"
 
@@ -141,30 +141,30 @@ class Matrix:
 
         The cells start in a seeded random order, so that concurrent cells differ.
         """
-        (self.folder / "runs").mkdir(parents=True, exist_ok=True)
+        (self.directory / "runs").mkdir(parents=True, exist_ok=True)
         wanted = list(chosen)
         known = {cell: outcome for cell in wanted if (outcome := self._known(cell)) is not None}
         todo = [cell for cell in wanted if cell not in known]
         Random(self.options.seed).shuffle(todo)
         progress = Progress(len(wanted), known.values(), self.parallel)
-        self.say(f"{len(known)} of {len(wanted)} cells known, {len(todo)} to run: {self.folder}")
+        self.log(f"{len(known)} of {len(wanted)} cells known, {len(todo)} to run: {self.directory}")
         with ThreadPoolExecutor(self.parallel) as pool, Cells() as children:
             runs = {pool.submit(self._run, children, cell): cell for cell in todo}
             try:
                 for ended in as_completed(runs):
                     known[runs[ended]] = ended.result()
-                    self.say(progress.next(ended.result()))
+                    self.log(progress.record(ended.result()))
             finally:
                 pool.shutdown(wait=False, cancel_futures=True)
         outcomes = [known[cell] for cell in wanted]
-        (self.folder / "summary.md").write_text(summary(outcomes))
+        (self.directory / "summary.md").write_text(summary(outcomes))
         return outcomes
 
     def _known(self, cell: Cell) -> dict[str, Any] | None:
         if cell.reason is not None:
             fields = {"workload": cell.workload, "nemesis": cell.nemesis}
             return {**fields, "skipped": cell.reason}
-        file = self.folder / f"{cell.name}.json"
+        file = self.directory / f"{cell.name}.json"
         if not self.resume or not file.exists():
             return None
         outcome: dict[str, Any] = json.loads(file.read_text())
@@ -180,9 +180,9 @@ class Matrix:
             nemesis=cell.nemesis,
             seed=cell.seed(self.options.seed),
         )
-        file = self.folder / f"{cell.name}.json"
+        file = self.directory / f"{cell.name}.json"
         earlier = self._put_aside(cell, file)
-        outcome = children.run(options, self.folder / "runs" / cell.name)
+        outcome = children.run(options, self.directory / "runs" / cell.name)
         if earlier:
             outcome["earlier"] = earlier
         if outcome.get("commit", self.commit) != self.commit:
@@ -202,8 +202,8 @@ class Matrix:
         if old.get("verdict", "valid") == "valid":
             return earlier
         number = len(earlier) + 1
-        kept = self.folder / "runs" / f"{cell.name}.earlier-{number}"
-        left = self.folder / "runs" / cell.name
+        kept = self.directory / "runs" / f"{cell.name}.earlier-{number}"
+        left = self.directory / "runs" / cell.name
         if left.exists():
             left.rename(kept)
         told = {name: old.get(name) for name in ("verdict", "errors", "crashes", "operations")}
@@ -220,7 +220,7 @@ class Progress:
         self._fresh = 0
         self._outcomes = list(known)
 
-    def next(self, outcome: Mapping[str, Any]) -> str:
+    def record(self, outcome: Mapping[str, Any]) -> str:
         """Count an outcome and return its progress line."""
         self._outcomes.append(outcome)
         self._fresh += 1

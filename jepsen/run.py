@@ -150,7 +150,7 @@ class Run:
         # of the seeds bootstrap from a shared list.
         joins = kind.needs.released or kind.needs.loses_writes
         together = options.seed % 2 == 1 and not joins
-        lowered = self._workload.lowered
+        lowered = self._workload.lowered_limits
         server = product(options.product, options.fault, together=together, lowered=lowered)
         network = choose(self._ledger, loopback=options.loopback)
         members = Path(tempfile.mkdtemp(prefix="jepsen-"))
@@ -200,7 +200,7 @@ class Run:
         if needs.backups and not self._workload.archives:
             network.close()
             raise CannotRun(NO_BACKUPS)
-        needs = needs.joined(Needs(backups=self._workload.archives))
+        needs = needs.combined_with(Needs(backups=self._workload.archives))
         package = self._workload.package
         if package is not None and find_spec(package) is None:
             network.close()
@@ -251,7 +251,7 @@ class Run:
         try:
             while not self._stopping.is_set():
                 self._workload.step(session)
-                session.rest(self.options.rate_per_s)
+                session.pace(self.options.rate_per_s)
         except Exception:
             # Any exception in a client ends the run with the verdict "failed".
             self._errors.append(traceback.format_exc())
@@ -287,7 +287,7 @@ class Run:
         """Wait for the cluster to serve. The final recovery check reports it if it never does."""
         end_s = min(end_s, time.monotonic() + SERVICE_LIMIT_S)
         while time.monotonic() < end_s and not self._stopping.is_set():
-            if any(node.running and node.answers() for node in cluster.nodes):
+            if any(node.running and node.is_serving() for node in cluster.nodes):
                 return
             self._stopping.wait(0.1)
 
@@ -313,10 +313,10 @@ class Run:
 
     def _crashes(self, cluster: Cluster) -> list[str]:
         for node in cluster.nodes:
-            node.note_crash()
+            node.record_crash()
         if self.options.nemesis in EXPECTED_ENDS:
             return []
-        return [f"{node.name} {crash}" for node in cluster.everyone for crash in node.crashes]
+        return [f"{node.name} {crash}" for node in cluster.all_nodes for crash in node.crashes]
 
     def _judge(
         self,
@@ -357,7 +357,7 @@ class Run:
 def keep_logs(cluster: Cluster, directory: Path) -> list[str]:
     """Copy the server logs to the results, and return those with a traceback or panic."""
     bad = []
-    for node in cluster.everyone:
+    for node in cluster.all_nodes:
         for log in sorted(node.address.directory.glob("log.*")):
             kept = directory / f"{node.name}.{log.name}"
             shutil.copyfile(log, kept)

@@ -25,7 +25,7 @@ def check_strangers(
     """
     result = Result("strangers")
     for node in nodes:
-        for kind, credentials in certificates.strangers().items():
+        for kind, credentials in certificates.invalid_credentials().items():
             client = EtcdClient(node.address.client, credentials)
             result.operations += 1
             try:

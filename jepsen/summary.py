@@ -55,7 +55,7 @@ class Service:
     otherwise: Counter[str] = field(default_factory=Counter)
     recoveries_s: list[float] = field(default_factory=list)
 
-    def count(self, history: str) -> None:
+    def add_history(self, history: str) -> None:
         """Add the operations of a history."""
         events = read_history(history)
         operations = pair(events)
@@ -181,7 +181,7 @@ def _availability(ran: Sequence[Mapping[str, Any]]) -> list[str]:
     services: dict[str, Service] = {}
     for each in ran:
         if Path(each.get("history", "")).is_file():
-            services.setdefault(each["nemesis"], Service()).count(each["history"])
+            services.setdefault(each["nemesis"], Service()).add_history(each["history"])
     rows = [AVAILABILITY_TEXT, f"| {' | '.join(AVAILABILITY_COLUMNS)} |"]
     rows.append("|---" + "|---:" * (len(AVAILABILITY_COLUMNS) - 1) + "|")
     for nemesis, service in sorted(services.items()):

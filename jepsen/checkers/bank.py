@@ -19,11 +19,11 @@ def check_bank(operations: Sequence[Operation], *, total: int | None = None) -> 
         if read.f != "read" or not read.is_ok:
             continue
         result.operations += 1
-        balances = read.answer
+        balances = read.response
         if first is None:
             first = read
             total = sum(balances.values()) if total is None else total
-        if balances.keys() != first.answer.keys():
+        if balances.keys() != first.response.keys():
             result.add("wrong accounts", describe(read), first, read)
         if any(balance < 0 for balance in balances.values()):
             result.add("negative balance", describe(read), read)

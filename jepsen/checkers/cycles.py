@@ -41,15 +41,15 @@ class Graph:
     """A dependency graph. Nodes are indexes into a list of transactions; edges are bit masks."""
 
     def __init__(self, size: int) -> None:
-        self.after: list[dict[int, int]] = [{} for _ in range(size)]
+        self.successors: list[dict[int, int]] = [{} for _ in range(size)]
 
     def add(self, one: int, other: int, kind: int) -> None:
         """Add an edge of the given kind from ``earlier`` to ``later``."""
         if one != other:
-            edges = self.after[one]
+            edges = self.successors[one]
             edges[other] = edges.get(other, 0) | kind
 
-    def add_time(self, operations: Sequence[Operation]) -> None:
+    def add_realtime_edges(self, operations: Sequence[Operation]) -> None:
         """Add real-time edges, except those that follow from others by transitivity.
 
         Reads that may be stale get no real-time edges.
@@ -71,7 +71,7 @@ class Graph:
             newest = {each for each in newest if operations[each].end > start}
             newest.add(node)
 
-    def add_processes(self, operations: Sequence[Operation]) -> None:
+    def add_process_edges(self, operations: Sequence[Operation]) -> None:
         """Add edges between the consecutive operations of each process, except stale reads."""
         last: dict[int, int] = {}
         for node, operation in enumerate(operations):
@@ -90,7 +90,7 @@ class Graph:
         stack: list[int] = []
         stacked: set[int] = set()
         found: list[list[int]] = []
-        for root in range(len(self.after)) if among is None else sorted(among):
+        for root in range(len(self.successors)) if among is None else sorted(among):
             if root in index:
                 continue
             work: list[tuple[int, Iterator[int]]] = []
@@ -140,7 +140,7 @@ class Graph:
         return None
 
     def _next(self, node: int, kinds: int, among: set[int] | None) -> Iterator[int]:
-        for successor, kind in self.after[node].items():
+        for successor, kind in self.successors[node].items():
             if kind & kinds and (among is None or successor in among):
                 yield successor
 
@@ -195,7 +195,7 @@ def _through(graph: Graph, part: list[int], needed: int, kinds: int) -> list[int
     """Return a cycle whose first edge is of kind ``needed``, and the others of ``kinds``."""
     among = set(part)
     for node in sorted(part):
-        for successor, kind in graph.after[node].items():
+        for successor, kind in graph.successors[node].items():
             if kind & needed and successor in among:
                 back = graph.path(successor, node, kinds, among)
                 if back is not None:
@@ -206,7 +206,7 @@ def _through(graph: Graph, part: list[int], needed: int, kinds: int) -> list[int
 def _named(graph: Graph, name: str, nodes: list[int], kinds: int, first: int) -> Cycle:
     chosen = []
     for place, node in enumerate(nodes):
-        kind = graph.after[node][nodes[(place + 1) % len(nodes)]]
+        kind = graph.successors[node][nodes[(place + 1) % len(nodes)]]
         usable = kind & (first if place == 0 else kinds)
         chosen.append(usable & -usable)
     return Cycle(name, tuple(nodes), tuple(chosen))

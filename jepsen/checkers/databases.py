@@ -18,11 +18,11 @@ def check_databases(operations: Sequence[Operation], *, time_limit_s: float = 60
     """Check the operations on each database name, together with all listings."""
     listings = [each for each in operations if each.f == "list" and each.is_ok]
     changes = by_key(each for each in _without_unseen_swaps(operations) if each.f != "list")
-    names = sorted({*changes, *(name for listing in listings for name in listing.answer)})
+    names = sorted({*changes, *(name for listing in listings for name in listing.response)})
     partitions = [(name, [*changes.get(name, ()), *listings]) for name in names]
     models = map(NamedDatabase, names)
     result = check_partitions("databases", partitions, lambda _: next(models), time_limit_s)
-    if not any(each.f == "swap" and isinstance(each.answer, list) for each in operations):
+    if not any(each.f == "swap" and isinstance(each.response, list) for each in operations):
         result.undecided = "no write to a database was acknowledged"
     return result
 
@@ -32,7 +32,9 @@ def _without_unseen_swaps(operations: Sequence[Operation]) -> list[Operation]:
 
     No result depends on them, so any valid order stays valid without them.
     """
-    seen = {each.answer[0] for each in operations if each.is_ok and isinstance(each.answer, list)}
+    seen = {
+        each.response[0] for each in operations if each.is_ok and isinstance(each.response, list)
+    }
     return [
         each
         for each in operations

@@ -44,13 +44,13 @@ class Evidence:
     """The pairs observed at each revision, and the revision ranges without a write to a key."""
 
     def __init__(self) -> None:
-        self.sights: list[Sight] = []
+        self.watches: list[Sight] = []
         self.puts: dict[int, dict[str, Pair]] = {}
         self.deletes: dict[int, set[str]] = {}
         self._quiet: dict[str, list[tuple[int, int]]] = {}
         self._sorted = True
 
-    def saw(self, fields: Mapping[str, Any], at: int, *, with_value: bool = True) -> None:
+    def record_pair(self, fields: Mapping[str, Any], at: int, *, with_value: bool = True) -> None:
         """Record that a key-value object was the newest version of its key at revision ``at``."""
         if with_value:
             pair = Pair.from_json(fields)
@@ -58,18 +58,18 @@ class Evidence:
         self._quiet.setdefault(fields["key"], []).append((at, fields["mod_revision"]))
         self._sorted = False
 
-    def saw_change(self, event: Mapping[str, Any]) -> None:
+    def record_event(self, event: Mapping[str, Any]) -> None:
         """Record one watch event."""
         fields = event["kv"]
         if event["type"] == "delete":
             self.deletes.setdefault(fields["mod_revision"], set()).add(fields["key"])
         else:
-            self.saw(fields, fields["mod_revision"])
+            self.record_pair(fields, fields["mod_revision"])
 
     def allows(self, revision: int, changes: Sequence[Change]) -> bool:
         """Return whether making ``changes`` at ``revision`` is consistent with all observations."""
         return all(self._allows_write(change.key, revision) for change in changes) and all(
-            sight.allows(revision, changes) for sight in self.sights
+            sight.allows(revision, changes) for sight in self.watches
         )
 
     def _allows_write(self, key: str, revision: int) -> bool:
@@ -93,8 +93,8 @@ def collect(operations: Iterable[Operation]) -> Evidence:
     for operation in operations:
         if operation.f == "watch":
             for event in watch_events(operation):
-                evidence.saw_change(event)
-            evidence.sights.append(Sight(operation))
+                evidence.record_event(event)
+            evidence.watches.append(Sight(operation))
         elif operation.is_ok and operation.f != "compact":
             _collect_answer(operation, evidence)
     return evidence
@@ -102,7 +102,7 @@ def collect(operations: Iterable[Operation]) -> Evidence:
 
 def watch_events(operation: Operation) -> Iterator[Mapping[str, Any]]:
     """Yield all events that a watch delivered."""
-    for response in (operation.answer or {}).get("responses", ()):
+    for response in (operation.response or {}).get("responses", ()):
         yield from response.get("events", ())
 
 
@@ -111,16 +111,16 @@ def _collect_answer(operation: Operation, evidence: Evidence) -> None:
     if revision is None:
         return
     txn = txn_of(operation)
-    ops = txn.success if operation.answer.get("succeeded", True) else txn.failure
+    ops = txn.success if operation.response.get("succeeded", True) else txn.failure
     # Inside a transaction that writes, a read may come before or after the write.
     before = revision - 1 if any(op["op"] != "range" for op in ops) else revision
-    for op, response in zip(ops, operation.answer["responses"], strict=False):
+    for op, response in zip(ops, operation.response["responses"], strict=False):
         if op["op"] == "range":
             for fields in response.get("kvs") or ():
                 at = op.get("revision") or max(before, fields["mod_revision"])
-                evidence.saw(fields, at, with_value=not op.get("keys_only"))
+                evidence.record_pair(fields, at, with_value=not op.get("keys_only"))
             continue
         previous = response.get("prev_kvs") or [response.get("prev_kv")]
         for fields in previous:
             if fields is not None and in_range(fields["key"], op["key"], op.get("range_end")):
-                evidence.saw(fields, max(before, fields["mod_revision"]))
+                evidence.record_pair(fields, max(before, fields["mod_revision"]))

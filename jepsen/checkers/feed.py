@@ -22,7 +22,7 @@ def check_feed(operations: Sequence[Operation]) -> Result:
             writers |= dict.fromkeys(_appends(operation), operation)
     followers = by_key(each for each in operations if each.f == "feed" and each.is_ok)
     for follower, readings in followers.items():
-        told = [(reading, one) for reading in readings for one in reading.answer]
+        told = [(reading, one) for reading in readings for one in reading.response]
         _check_told(result, writers, told)
         if not (readings[-1].completion and readings[-1].completion.extra.get("whole")):
             result.undecided = f"follower {follower} did not come to the end"

@@ -49,7 +49,7 @@ def _joined(steps: Sequence[Operation]) -> Operation:
     first, last = steps[0], steps[-1]
     assert last.completion is not None
     asked = [micro for step in steps for micro in step.request]
-    answered = [micro for step in steps for micro in step.answer]
+    answered = [micro for step in steps for micro in step.response]
     return Operation(
         replace(first.invocation, value=asked, extra=last.invocation.extra),
         replace(last.completion, value=answered),

@@ -80,12 +80,12 @@ def _gather(operations: Sequence[Operation]) -> dict[str, _Lease]:
         lease = leases.setdefault(str(request["id"]), _Lease(str(request["id"])))
         if each.f == "grant":
             lease.grant = each
-            lease.ttl_s = each.answer["ttl_s"] if each.is_ok else request["ttl_s"]
+            lease.ttl_s = each.response["ttl_s"] if each.is_ok else request["ttl_s"]
             (lease.renewals if each.is_ok else lease.attempts).append(each)
         elif each.f == "keepalive":
             if not each.is_ok:
                 lease.attempts.append(each)
-            elif each.answer["ttl_s"] > 0:
+            elif each.response["ttl_s"] > 0:
                 lease.renewals.append(each)
             else:
                 lease.gone.append(each)
@@ -100,7 +100,7 @@ def _gather(operations: Sequence[Operation]) -> dict[str, _Lease]:
     for each in operations:
         if each.f == "observe" and each.is_ok and each.key in owner and not each.serializable:
             lease = owner[each.key]
-            if each.answer is not None:
+            if each.response is not None:
                 lease.alive.append(each)
             elif ended_before(lease.puts[each.key], each) and lease.puts[each.key].is_ok:
                 lease.gone.append(each)
@@ -156,7 +156,7 @@ def latest_end_ns(
 
 def _check_grant(result: Result, lease: _Lease) -> None:
     grant = lease.grant
-    if grant is not None and grant.type == OK and grant.answer["ttl_s"] < grant.request["ttl_s"]:
+    if grant is not None and grant.type == OK and grant.response["ttl_s"] < grant.request["ttl_s"]:
         result.add("granted for less", describe(grant), grant)
 
 

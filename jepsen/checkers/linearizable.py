@@ -58,12 +58,12 @@ class Search:
         self._model = model
         self._deadline = deadline
         self._kept = kept
-        self.forgot = False
+        self.is_pruned = False
         self._open: dict[int, Call] = {}
         self._free: list[int] = []
         self._slots = 0
         self.configurations: set[Configuration] = {(model.initial(), 0, 0)}
-        self.met = 0
+        self.visited_count = 0
 
     def run(self, calls: Sequence[Call]) -> Stuck | None:
         """Return where the search failed, or None if the calls are linearizable.
@@ -93,12 +93,12 @@ class Search:
         return slot
 
     def _return(self, slot: int) -> bool:
-        if self._deadline.passed():
+        if self._deadline.has_passed():
             raise Undecided(f"no answer within {self._deadline.time_limit_s} s")
         before = self.configurations
         self.configurations = self._extend(before, slot)
         if self._kept is not None and len(self.configurations) > self._kept:
-            self.forgot = True
+            self.is_pruned = True
             fewest = sorted(self.configurations, key=unknown_calls_used)[: self._kept]
             self.configurations = set(fewest)
         call = self._open.pop(slot)
@@ -128,11 +128,11 @@ class Search:
                 settled = self._settle(after)
                 if reached.add(settled):
                     queue.append(settled)
-            if reached.size > MAX_CONFIGURATIONS or self._deadline.passed():
+            if reached.size > MAX_CONFIGURATIONS or self._deadline.has_passed():
                 raise Undecided(f"{reached.size} configurations at one answer")
-        self.met += reached.size
-        self.forgot |= reached.forgot
-        return finished.all()
+        self.visited_count += reached.size
+        self.is_pruned |= reached.is_pruned
+        return finished.undominated()
 
     def _successors(self, state: Hashable, done: int, maybe: int) -> Iterable[Configuration]:
         first = self._next_ranked(done)
@@ -141,16 +141,18 @@ class Search:
             bit = 1 << slot
             if (done | maybe) & bit:
                 continue
-            if call.returns:
+            if call.has_response:
                 if call.rank is not None and slot != first:
                     continue
-            elif call.twin in twins:
+            elif call.effect_key in twins:
                 continue
             else:
-                twins.add(call.twin)
+                twins.add(call.effect_key)
             after = self._model.step(state, call)
             if after is not None:
-                yield (after, done | bit, maybe) if call.returns else (after, done, maybe | bit)
+                yield (
+                    (after, done | bit, maybe) if call.has_response else (after, done, maybe | bit)
+                )
 
     def _next_ranked(self, done: int) -> int | None:
         """Return the slot of the call that comes next in the order of revisions."""
@@ -166,7 +168,7 @@ class Search:
         state, done, maybe = configuration
         for slot, call in self._open.items():
             bit = 1 << slot
-            if call.observes and not done & bit and self._model.step(state, call) == state:
+            if call.is_read_only and not done & bit and self._model.step(state, call) == state:
                 done |= bit
         return state, done, maybe
 
@@ -183,7 +185,7 @@ class Frontier:
         self._least: dict[tuple[Hashable, int], list[int]] = {}
         self._alternatives = alternatives
         self.size = 0
-        self.forgot = False
+        self.is_pruned = False
 
     def add(self, configuration: Configuration) -> bool:
         """Add a configuration unless it is dominated. Return whether it was added."""
@@ -192,13 +194,13 @@ class Frontier:
         if any(other & maybe == other for other in known):
             return False
         if self._alternatives is not None and len(known) >= self._alternatives:
-            self.forgot = True
+            self.is_pruned = True
             return False
         known.append(maybe)
         self.size += 1
         return True
 
-    def all(self) -> set[Configuration]:
+    def undominated(self) -> set[Configuration]:
         """Return the configurations that no other one dominates."""
         kept: set[Configuration] = set()
         for (state, done), masks in self._least.items():
@@ -227,15 +229,15 @@ def check_partitions(
         search = Search(model, deadline, kept=FIRST_PASS_CONFIGURATIONS)
         try:
             stuck = search.run(calls)
-            if stuck is not None and search.forgot:
+            if stuck is not None and search.is_pruned:
                 search = Search(model, deadline)
                 stuck = search.run(calls)
         except Undecided as reason:
             result.undecided = f"{key}: {reason}"
-            if deadline.passed():
+            if deadline.has_passed():
                 break
             continue
-        met += search.met
+        met += search.visited_count
         if stuck is not None:
             _report(result, key, stuck, calls)
     result.stats["configurations"] = met
@@ -253,7 +255,7 @@ def _report(result: Result, key: str, stuck: Stuck, calls: Sequence[Call]) -> No
         f"{describe(culprit)}: no order explains it; possible states of {key!r} before: {states}",
         culprit,
         *context,
-        *(call.operation for call in stuck.open_calls if call.returns),
+        *(call.operation for call in stuck.open_calls if call.has_response),
     )
 
 
@@ -292,7 +294,7 @@ def check_membership(operations: Sequence[Operation], *, time_limit_s: float = 6
     first = next((each for each in operations if each.is_ok and each.f == "list"), None)
     if first is None or any(each.f != "list" and each.start < first.end for each in operations):
         return Result("membership", undecided="no list of members before the first change")
-    initial = [(member["peer"], bool(member["learner"])) for member in first.answer]
+    initial = [(member["peer"], bool(member["learner"])) for member in first.response]
     told = without_unseen(operations)
     return check_partitions(
         "membership", [("members", told)], lambda _: Membership(initial), time_limit_s
@@ -309,7 +311,7 @@ def without_unseen(operations: Sequence[Operation]) -> list[Operation]:
     seen: set[str] = set()
     for each in operations:
         if each.is_ok and each.f == "list":
-            seen |= {member["peer"] for member in each.answer}
+            seen |= {member["peer"] for member in each.response}
         elif each.is_ok:
             seen.add(each.request["peer"])
     return [each for each in operations if each.f == "list" or each.request["peer"] in seen]

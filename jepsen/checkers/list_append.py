@@ -21,7 +21,7 @@ def check_list_append(operations: Sequence[Operation]) -> Result:
     graph = history.graph()
     report_cycles(result, graph, history.nodes)
     result.operations = sum(1 for each in history.nodes if each.is_ok)
-    result.stats["edges"] = sum(map(len, graph.after))
+    result.stats["edges"] = sum(map(len, graph.successors))
     result.stats["keys"] = len(history.orders)
     result.seconds = time.monotonic() - began_s
     return result
@@ -29,7 +29,7 @@ def check_list_append(operations: Sequence[Operation]) -> Result:
 
 def micro_operations(operation: Operation) -> Sequence[Sequence[Any]]:
     """Return the micro-operations of the response, or those of the request if there is none."""
-    answer: Sequence[Sequence[Any]] = operation.answer if operation.is_ok else operation.request
+    answer: Sequence[Sequence[Any]] = operation.response if operation.is_ok else operation.request
     return answer
 
 
@@ -200,8 +200,8 @@ class _Lists:
         for node, operation in enumerate(self.nodes):
             if operation.is_ok:
                 self._add_reads(graph, node, writers, following)
-        graph.add_processes(self.nodes)
-        graph.add_time(self.nodes)
+        graph.add_process_edges(self.nodes)
+        graph.add_realtime_edges(self.nodes)
         return graph
 
     def _add_unseen(

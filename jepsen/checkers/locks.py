@@ -35,12 +35,12 @@ class _Lease:
     """The operations on the lease to which a lock is attached."""
 
     ttl_s: float = 0.0
-    acts: list[Operation] = field(default_factory=list)
+    grants_and_renewals: list[Operation] = field(default_factory=list)
     renewals: list[Operation] = field(default_factory=list)
     revokes: list[Operation] = field(default_factory=list)
     ends: list[Operation] = field(default_factory=list)
 
-    def promise(self) -> tuple[int, Operation | None]:
+    def guaranteed_until(self) -> tuple[int, Operation | None]:
         """Return until when the lease is guaranteed, and the renewal that guarantees it."""
         if not self.renewals:
             return 0, None
@@ -61,7 +61,7 @@ class _Locks:
         """Return the lease that an acquire or a fenced write refers to."""
         return self.leases.get((operation.request or {}).get("lease", 0), _Lease())
 
-    def given_up(self, holder: Operation, before: int) -> bool:
+    def may_have_released(self, holder: Operation, before: int) -> bool:
         """Return whether the holder began a release or a revoke before history index ``before``."""
         release = self.releases.get(_token(holder))
         given = [*self.lease(holder).revokes, *([release] if release else [])]
@@ -112,25 +112,25 @@ def _leases(operations: Iterable[Operation]) -> dict[int, _Lease]:
             lease.revokes.append(each)
             lease.ends += [each] * each.is_ok
             continue
-        lease.acts.append(each)
+        lease.grants_and_renewals.append(each)
         if each.f == "grant":
-            lease.ttl_s = (each.answer if each.is_ok else each.request)["ttl_s"]
+            lease.ttl_s = (each.response if each.is_ok else each.request)["ttl_s"]
         if each.is_ok:
-            (lease.renewals if each.answer["ttl_s"] > 0 else lease.ends).append(each)
+            (lease.renewals if each.response["ttl_s"] > 0 else lease.ends).append(each)
     return leases
 
 
 def _token(operation: Operation) -> tuple[str, int]:
     value = operation.request or {}
     if "token" not in value:
-        value = operation.answer
+        value = operation.response
     return value["lock_key"], value["token"]
 
 
 def _check_tokens(result: Result, holders: Sequence[Operation]) -> None:
     owners: dict[int, Operation] = {}
     for holder in holders:
-        other = owners.setdefault(holder.answer["token"], holder)
+        other = owners.setdefault(holder.response["token"], holder)
         if other.process != holder.process:
             text = f"{describe(other)} and {describe(holder)}"
             result.add("one token for two holders", text, other, holder)
@@ -148,13 +148,13 @@ def _check_holds(result: Result, holders: Sequence[Operation], locks: _Locks) ->
 
 def _check_turns(result: Result, holders: Sequence[Operation], locks: _Locks) -> None:
     """Check that no client acquired the lock while an older lock key certainly existed."""
-    ordered = sorted(holders, key=lambda holder: holder.answer["token"])
+    ordered = sorted(holders, key=lambda holder: holder.response["token"])
     for place, later in enumerate(ordered):
         for holder in ordered[:place]:
-            until_ns, renewal = locks.lease(holder).promise()
+            until_ns, renewal = locks.lease(holder).guaranteed_until()
             if renewal is None or told_ns(later) >= until_ns:
                 continue
-            if holder.answer["token"] < later.answer["token"] and not locks.given_up(
+            if holder.response["token"] < later.response["token"] and not locks.may_have_released(
                 holder, later.end
             ):
                 text = f"{describe(later)} although {describe(holder)} and {describe(renewal)}"
@@ -174,24 +174,30 @@ def _check_write(
             text = f"{describe(write)} though {describe(end)}"
             result.add("write after the end of the lease", text, end, write)
             break
-    if lease.acts:
-        end_ns = latest_end_ns(lease.acts, locks.disturbances, lease.ttl_s + LATE_S)
+    if lease.grants_and_renewals:
+        end_ns = latest_end_ns(lease.grants_and_renewals, locks.disturbances, lease.ttl_s + LATE_S)
         if asked_ns(write) > end_ns:
-            result.add("write long after the TTL", describe(write), lease.acts[-1], write)
+            result.add(
+                "write long after the TTL", describe(write), lease.grants_and_renewals[-1], write
+            )
     for holder in holders:
-        if holder.answer["token"] > token and ended_before(holder, write):
+        if holder.response["token"] > token and ended_before(holder, write):
             text = f"{describe(write)} though {describe(holder)} had the lock by then"
             result.add("write after loss", text, holder, write)
             break
-    if all(holder.answer["token"] != token for holder in holders):
+    if all(holder.response["token"] != token for holder in holders):
         result.stats["writes_without_answered_acquire"] = (
             result.stats.get("writes_without_answered_acquire", 0) + 1
         )
 
 
 def _check_refusal(result: Result, write: Operation, locks: _Locks) -> None:
-    until_ns, renewal = locks.lease(write).promise()
-    if renewal is not None and told_ns(write) < until_ns and not locks.given_up(write, write.end):
+    until_ns, renewal = locks.lease(write).guaranteed_until()
+    if (
+        renewal is not None
+        and told_ns(write) < until_ns
+        and not locks.may_have_released(write, write.end)
+    ):
         text = f"{describe(write)} was refused although {describe(renewal)}"
         result.add("refused while held", text, renewal, write)
 

@@ -48,13 +48,13 @@ def check_permissions(operations: Sequence[Operation], *, time_limit_s: float = 
         writer = writers.get(value)
         if writer is None:
             result.add("out of nowhere", describe(reader), reader)
-        elif not writer.may_have_happened or (writer.is_ok and writer.answer["outcome"] != DONE):
+        elif not writer.may_have_happened or (writer.is_ok and writer.response["outcome"] != DONE):
             text = f"{describe(writer)}, but {describe(reader)}"
             result.add("a refused write took effect", text, writer, reader)
     for each in operations:
-        if each.is_ok and each.f == "intrude" and each.answer["outcome"] == DONE:
+        if each.is_ok and each.f == "intrude" and each.response["outcome"] == DONE:
             result.add("served without a login", describe(each), each)
-        elif each.is_ok and _asks(each) == ROOT and each.answer["outcome"] != DONE:
+        elif each.is_ok and _asks(each) == ROOT and each.response["outcome"] != DONE:
             result.add("root refused", describe(each), each)
     _check_facts(result, [_settled(each, seen) for each in operations], Deadline(time_limit_s))
     result.seconds = time.monotonic() - began_s
@@ -68,9 +68,9 @@ def _asks(operation: Operation) -> str | None:
 def _seen(operations: Iterable[Operation]) -> dict[int, Operation]:
     """Return, for each value, the read that completed first among those that observed it."""
     seen: dict[int, Operation] = {}
-    reads = [each for each in operations if each.is_ok and (each.answer or {}).get("values")]
+    reads = [each for each in operations if each.is_ok and (each.response or {}).get("values")]
     for each in sorted(reads, key=lambda read: read.end):
-        for value in each.answer["values"]:
+        for value in each.response["values"]:
             seen.setdefault(value, each)
     return seen
 
@@ -112,7 +112,7 @@ def _check_facts(result: Result, operations: Sequence[Operation], deadline: Dead
             changes = [each for each, _, writes in told if writes and each.start < culprit.end]
             last = describe(changes[-1]) if changes else "none"
             text = f"{describe(culprit)}; the last change: {last}"
-            result.add(KINDS[fact[0], stuck.call.answer], text, culprit, *changes[-2:])
+            result.add(KINDS[fact[0], stuck.call.response], text, culprit, *changes[-2:])
 
 
 def _touched(
@@ -128,7 +128,7 @@ def _touched(
     elif operation.is_ok and operation.f in ("login", "read", "write"):
         if request["user"] == ROOT:
             return
-        outcome = operation.answer["outcome"]
+        outcome = operation.response["outcome"]
         password: FactName = ("password", request["user"], request["version"])
         yield password, outcome in (DONE, DENIED), False
         if operation.f != "login" and outcome in (DONE, DENIED):

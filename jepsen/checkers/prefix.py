@@ -30,12 +30,12 @@ BROUGHT_ALONG = "kept"
 class Cut:
     """The end of one cluster. ``last`` is the position of the last write that was kept, per store.
 
-    ``had`` is a lower bound for ``last``: the source of the recovery had reached that position.
+    ``min_last`` is a lower bound for ``last``: a position that the recovery source had reached.
     """
 
     index: int
     last: dict[str, int]
-    had: dict[str, int]
+    min_last: dict[str, int]
 
 
 def check_prefix(operations: Sequence[Operation], events: Iterable[Event]) -> Result:
@@ -52,7 +52,9 @@ def check_prefix(operations: Sequence[Operation], events: Iterable[Event]) -> Re
         checked = check_sets([*before, *era])
         _add(result, checked)
         if number < len(cuts):
-            before = _Crossing(cuts[number], [*before, *era], eras[number + 1], result).settle()
+            before = _Crossing(
+                cuts[number], [*before, *era], eras[number + 1], result
+            ).resolve_writes()
     result.stats["cuts"] = len(cuts)
     return result
 
@@ -86,11 +88,11 @@ class _Crossing:
         self._seen: dict[str | None, set[Any]] = defaultdict(set)
         for read in after:
             if read.f == "read" and read.is_ok:
-                self._seen[read.key].update(read.answer)
+                self._seen[read.key].update(read.response)
 
-    def settle(self) -> list[Operation]:
+    def resolve_writes(self) -> list[Operation]:
         """Return the writes with the outcomes that apply to the next cluster; lost writes fail."""
-        for store, least in self._cut.had.items():
+        for store, least in self._cut.min_last.items():
             if self._cut.last.get(store, least) < least:
                 text = f"{store} was kept up to {self._cut.last[store]}, but had come to {least}"
                 self._result.add("less than it had", text, indexes=[self._cut.index])
@@ -120,7 +122,7 @@ class _Crossing:
         last = self._cut.last.get(add.key or "")
         if last is not None:
             return int(add.extra["order"]) <= last
-        if int(add.extra["order"]) <= self._cut.had.get(add.key or "", 0):
+        if int(add.extra["order"]) <= self._cut.min_last.get(add.key or "", 0):
             return True
         return add.request in self._seen[add.key] if add.key in self._seen else None
 

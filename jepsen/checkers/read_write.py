@@ -26,7 +26,7 @@ def check_read_write(operations: Sequence[Operation]) -> Result:
     graph = history.graph()
     report_cycles(result, graph, history.nodes)
     result.operations = sum(1 for each in history.nodes if each.is_ok)
-    result.stats["edges"] = sum(map(len, graph.after))
+    result.stats["edges"] = sum(map(len, graph.successors))
     result.stats["keys"] = len(history.versions)
     result.seconds = time.monotonic() - began_s
     return result
@@ -186,8 +186,8 @@ class _Registers:
                     graph.add(place[writer.start], node, WR)
                 if (read.key, read.revision) in following:
                     graph.add(node, following[read.key, read.revision], RW)
-        graph.add_processes(self.nodes)
-        graph.add_time(self.nodes)
+        graph.add_process_edges(self.nodes)
+        graph.add_realtime_edges(self.nodes)
         return graph
 
 

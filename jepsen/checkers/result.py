@@ -85,7 +85,7 @@ class Deadline:
         self.time_limit_s = time_limit_s
         self._end_s = time.monotonic() + time_limit_s
 
-    def passed(self) -> bool:
+    def has_passed(self) -> bool:
         """Return whether the deadline has passed."""
         return time.monotonic() > self._end_s
 
@@ -102,7 +102,9 @@ def events_of(operations: Iterable[Operation]) -> set[int]:
 
 def describe(operation: Operation) -> str:
     """Return a one-line description of an operation's request and response."""
-    answer = operation.type if operation.answer is None else f"{operation.type} {operation.answer}"
+    answer = (
+        operation.type if operation.response is None else f"{operation.type} {operation.response}"
+    )
     revision = "" if operation.revision is None else f" at revision {operation.revision}"
     key = "" if operation.key is None else f" {operation.key}"
     return f"[{operation.start}] {operation.f}{key} {operation.request} -> {answer}{revision}"

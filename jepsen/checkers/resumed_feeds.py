@@ -49,13 +49,13 @@ def check_resumed_feeds(operations: Sequence[Operation]) -> Result:
 def _committed(result: Result, group: Sequence[Operation], read: Operation) -> list[Operation]:
     """Return the writes in commit order; report those that the final read contradicts."""
     writes = {each.request["id"]: each for each in group if each.f == "write"}
-    present = set(read.answer)
+    present = set(read.response)
     for number, write in writes.items():
         if write.is_ok and number not in present:
             result.add("lost write", f"transaction {number} is not in the table", write, read)
         elif write.type == FAIL and number in present:
             result.add("refused write", f"transaction {number} is in the table", write, read)
-    return [writes[number] for number in read.answer]
+    return [writes[number] for number in read.response]
 
 
 class _Stream:
@@ -85,10 +85,10 @@ class _Stream:
     def check(self, follow: Operation) -> None:
         """Check one feed. The feed that returned its starting position must be checked first."""
         result, since = self._result, follow.request["since"]
-        if follow.answer["refusal"]:
-            result.add("valid position refused", f"{since}: {follow.answer['refusal']}", follow)
+        if follow.response["refusal"]:
+            result.add("valid position refused", f"{since}: {follow.response['refusal']}", follow)
         offset = 0 if follow.request["is_start"] else self._offsets.get(since)
-        for response in follow.answer["responses"]:
+        for response in follow.response["responses"]:
             if offset is None:  # follows a violation that is already reported
                 return
             result.operations += 1
@@ -143,7 +143,7 @@ class _Stream:
         assert follow.completion is not None
         assert write.completion is not None
         waited_s = (follow.completion.time_ns - write.completion.time_ns) / 1e9
-        silent_s = min(waited_s, follow.answer["idle_s"])
+        silent_s = min(waited_s, follow.response["idle_s"])
         if silent_s > MAX_SILENCE_S:
             text = f"{follow.node} withheld transaction {write.request['id']} for {silent_s:.0f} s"
             self._result.add("silent", text, follow, write)

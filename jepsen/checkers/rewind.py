@@ -119,14 +119,14 @@ class _Checker:
     def check_inheritance(self) -> None:
         """Find the elements that each timeline inherited, and check them against its parent."""
         observations = [(read.extra["cluster"], read) for read in self._answered("read")]
-        observations += [(each.answer["cluster"], each) for each in self._answered("rewind")]
+        observations += [(each.response["cluster"], each) for each in self._answered("rewind")]
         for timeline in self._timelines[1:]:
             proof = next((each for name, each in observations if name == timeline.cluster), None)
             if proof is None:
                 continue
             assert timeline.parent is not None
             assert timeline.cut is not None
-            inherited = from_ranges(proof.answer["elements"]) - timeline.possible
+            inherited = from_ranges(proof.response["elements"]) - timeline.possible
             timeline.inherited = inherited
             detail = timeline.cut.value["detail"]
             self._check_prefix(timeline.parent, inherited, proof)
@@ -135,10 +135,10 @@ class _Checker:
     def check_states(self) -> None:
         """Check the content of every successful rewind."""
         rewinds = self._answered("rewind")
-        rewinds.sort(key=lambda each: (each.answer["cluster"], each.answer["index"]))
+        rewinds.sort(key=lambda each: (each.response["cluster"], each.response["index"]))
         previous: tuple[Timeline, Operation, set[int]] | None = None
         for rewind in rewinds:
-            state, elements = rewind.answer, from_ranges(rewind.answer["elements"])
+            state, elements = rewind.response, from_ranges(rewind.response["elements"])
             timeline = self._by_cluster.get(state["cluster"])
             if timeline is None:
                 self.result.add(
@@ -206,8 +206,8 @@ class _Checker:
             text = f"{rewind.request} returned a state of cluster {timeline.cluster}"
             self.result.add("wrong timeline", text, rewind)
         if until_s is None:
-            if rewind.answer["revision"] != rewind.request["revision"]:
-                text = f"{rewind.request} returned revision {rewind.answer['revision']}"
+            if rewind.response["revision"] != rewind.request["revision"]:
+                text = f"{rewind.request} returned revision {rewind.response['revision']}"
                 self.result.add("wrong position", text, rewind)
             return
         absent = [timeline.acknowledged[each] for each in timeline.acknowledged.keys() - elements]
@@ -244,13 +244,15 @@ class _Checker:
             # before and after the refusal.
             following = bisect_right(starts, command.start)
             around = self._listings[max(0, following - 1) : following + 1]
-            if len(around) == 2 and all(_promises(each.answer, command.request) for each in around):
+            if len(around) == 2 and all(
+                _promises(each.response, command.request) for each in around
+            ):
                 self.result.add("listed moment refused", error, command, *around)
 
     def check_branch_points(self) -> None:
         """Check the parent and the branch index of each timeline in the last listing."""
         for listing in self._listings[-1:]:
-            for row in {row["timeline"]: row for row in listing.answer}.values():
+            for row in {row["timeline"]: row for row in listing.response}.values():
                 timeline = self._by_cluster.get(row["timeline"])
                 parent = timeline and timeline.parent
                 if timeline is None or (row["parent"] or None) != (parent and parent.cluster):
@@ -263,7 +265,7 @@ class _Checker:
         """Leave the result undecided if too little was recoverable to prove anything."""
         rewinds = [each for each in self._operations if each.f == "rewind"]
         final = Counter(each.is_ok for each in rewinds if each.extra.get("is_final"))
-        windows = self._listings[-1].answer if self._listings else []
+        windows = self._listings[-1].response if self._listings else []
         covered = Counter(
             any(row["from"] <= self._time_s(write.completion) <= row["until"] for row in own)
             for timeline in self._timelines

@@ -61,7 +61,7 @@ class _OneSet:
         )
 
     def _check_contents(self, read: Operation) -> None:
-        elements: list[Any] = read.answer
+        elements: list[Any] = read.response
         for element, count in Counter(elements).items():
             add = self._adds.get(element)
             if count > 1:
@@ -86,15 +86,15 @@ class _OneSet:
             if kind == 0:
                 known.add(operation.request)
             elif kind == 1:
-                known.update(operation.answer)
+                known.update(operation.response)
             else:
-                for element in known.difference(operation.answer):
+                for element in known.difference(operation.response):
                     missing.setdefault(element, []).append(operation)
         return missing
 
     def _judge(self, element: Any, lacking: Sequence[Operation]) -> None:
         last = max(read.start for read in lacking)
-        seen = [read for read in self._reads if element in read.answer]
+        seen = [read for read in self._reads if element in read.response]
         after = [read for read in seen if read.end > last]
         add = [self._adds[element]] if element in self._adds else []
         if after:

@@ -36,11 +36,11 @@ def _check_register(
     mod = read.extra.get("mod_revision")
     if mod is None or read.revision is None:
         return
-    if mod > read.revision or (mod == 0) != (read.answer is None):
+    if mod > read.revision or (mod == 0) != (read.response is None):
         result.add("impossible read", describe(read), read)
         return
     writer = writes.get(mod)
-    if writer is not None and _written(writer) != read.answer:
+    if writer is not None and _written(writer) != read.response:
         result.add("wrong value", f"{describe(read)}, written by {describe(writer)}", read, writer)
     if writer is not None and writer.start > read.end:
         text = f"{describe(read)} shows the later {describe(writer)}"
@@ -66,7 +66,7 @@ def _may_be_written(group: Sequence[Operation], read: Operation) -> bool:
         and not each.is_ok
         and each.type != FAIL
         and each.start < read.end
-        and _written(each) == read.answer
+        and _written(each) == read.response
         for each in group
     )
 
@@ -80,7 +80,7 @@ def check_sets_at_revisions(result: Result, operations: Sequence[Operation]) -> 
         for read in group:
             if read.f != "read" or read.revision is None:
                 continue
-            got = set(read.answer)
+            got = set(read.response)
             for element, add in added.items():
                 assert add.revision is not None
                 if (element in got) != (add.revision <= read.revision):

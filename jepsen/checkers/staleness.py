@@ -18,7 +18,7 @@ def check_staleness(operations: Sequence[Operation]) -> Result:
     answered = [each for each in operations if each.f == "txn" and each.is_ok]
     for operation in answered:
         assert operation.completion is not None
-        for name, key, value in operation.answer:
+        for name, key, value in operation.response:
             if name == "append":
                 appended[key].append((operation.completion.time_ns, value, operation))
     for read in answered:
@@ -27,7 +27,7 @@ def check_staleness(operations: Sequence[Operation]) -> Result:
             continue
         result.operations += 1
         since_ns = read.invocation.time_ns - bound_ms * MILLISECOND_NS
-        for _, key, values in read.answer:
+        for _, key, values in read.response:
             for time_ns, value, writer in appended[key]:
                 if time_ns < since_ns and value not in values:
                     text = f"{describe(read)} lacks {describe(writer)} after {bound_ms} ms"

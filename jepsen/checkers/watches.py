@@ -30,9 +30,9 @@ class Truth:
 
     order: list[EventKey] = field(default_factory=list)
     changes: dict[EventKey, Change] = field(default_factory=dict)
-    places: dict[EventKey, int] = field(default_factory=dict)
+    positions: dict[EventKey, int] = field(default_factory=dict)
     """The position of each event within its revision, if known."""
-    knows_past: bool = True
+    has_previous_pairs: bool = True
 
     def between(self, low: int, high: int) -> list[EventKey]:
         """Return the events with low <= revision <= high."""
@@ -45,7 +45,7 @@ def truth_of_store(store: Store) -> Truth:
     truth = Truth()
     for revision in sorted(store.changes):
         for place, change in enumerate(store.changes[revision]):
-            truth.places[revision, change.key] = place
+            truth.positions[revision, change.key] = place
             truth.order.append((revision, change.key))
             truth.changes[revision, change.key] = change
     truth.order.sort()
@@ -54,7 +54,7 @@ def truth_of_store(store: Store) -> Truth:
 
 def truth_of_watchers(watches: Iterable[Operation]) -> Truth:
     """Return the union of the events that all watches delivered."""
-    truth = Truth(knows_past=False)
+    truth = Truth(has_previous_pairs=False)
     for watch in watches:
         for event in watch_events(watch):
             key = _event_key(event)
@@ -74,7 +74,7 @@ def check_watches(
     replay = Replay(operations, time_limit_s=time_limit_s)
     result = replay.run()
     result.checker = "watch"
-    watches = [each for each in operations if each.f == "watch" and each.answer is not None]
+    watches = [each for each in operations if each.f == "watch" and each.response is not None]
     truth = truth_of_store(replay.store) if replay.complete else truth_of_watchers(watches)
     compactions = find_compactions(operations, events)
     delivered = 0
@@ -129,7 +129,7 @@ class OneWatch:
     def check(self) -> None:
         """Check each response, then check that no expected event is missing."""
         canceled = False
-        for response in self._watch.answer.get("responses", ()):
+        for response in self._watch.response.get("responses", ()):
             kind = response["kind"]
             if canceled:
                 self._report("response after cancel", str(response))
@@ -174,7 +174,7 @@ class OneWatch:
     def _comes_before(self, key: EventKey, other: EventKey) -> bool:
         if key[0] != other[0]:
             return key[0] < other[0]
-        places = self._truth.places
+        places = self._truth.positions
         return places.get(key, 0) < places.get(other, 0)
 
     def _check_event(self, key: EventKey, event: Mapping[str, Any]) -> None:
@@ -191,7 +191,7 @@ class OneWatch:
         shown = None if deleted else Pair.from_json(event["kv"])
         if shown != true.after:
             self._report("wrong event", f"{brief(event)} instead of {true.after}")
-        if self._truth.knows_past:
+        if self._truth.has_previous_pairs:
             self._check_previous(key, event, true.before)
 
     def _check_previous(self, key: EventKey, event: Mapping[str, Any], before: Pair | None) -> None:

@@ -46,7 +46,7 @@ class Request:
     @property
     def wrote(self) -> bool:
         """Whether the response shows that the store changed."""
-        answer = self.operation.answer
+        answer = self.operation.response
         if not answer or not self.txn.may_write:
             return False
         ops = self.txn.success if answer.get("succeeded", True) else self.txn.failure
@@ -234,7 +234,7 @@ class Replay:
         if self.result.undecided is not None:
             return False
         self._steps += 1
-        if self._steps > MAX_STEPS or (self._steps % 64 == 0 and self._deadline.passed()):
+        if self._steps > MAX_STEPS or (self._steps % 64 == 0 and self._deadline.has_passed()):
             self.result.undecided = f"{self._steps} steps did not decide who wrote what"
             return False
         operation = request.operation
@@ -257,7 +257,7 @@ class Replay:
         self, request: Request, held: bool, responses: Sequence[dict[str, object]], revision: int
     ) -> bool:
         operation = request.operation
-        answer = operation.answer
+        answer = operation.response
         ops = request.txn.success if held else request.txn.failure
         given = answer.get("responses", ())
         if (

@@ -39,7 +39,7 @@ class NamedDatabase:
         is_observation = operation.f in OBSERVATIONS
         if is_observation and not operation.is_ok:
             return None
-        request, answer = operation.request or {}, operation.answer
+        request, answer = operation.request or {}, operation.response
         if operation.f == "list":
             answer = answer.get(self._name)
         is_refused = operation.is_ok and answer in (EXISTS, MISSING)
@@ -47,19 +47,19 @@ class NamedDatabase:
             operation=operation,
             f=operation.f,
             request=request,
-            answer=answer,
+            response=answer,
             revision=None,
             rank=None,
-            returns=operation.is_ok,
-            observes=is_observation or is_refused,
-            twin=(operation.f, request.get("quota_bytes"), request.get("value")),
+            has_response=operation.is_ok,
+            is_read_only=is_observation or is_refused,
+            effect_key=(operation.f, request.get("quota_bytes"), request.get("value")),
         )
 
     def step(self, state: State, call: Call) -> Hashable | None:
         """Return the state after a call; None if the call cannot have had its result."""
         after, answer = _execute(state, call.f, call.request)
-        if call.returns:
-            return after if answer == call.answer else None
+        if call.has_response:
+            return after if answer == call.response else None
         return after if after != state else None
 
 

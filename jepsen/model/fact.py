@@ -22,9 +22,9 @@ class Fact:
 
     def step(self, state: bool, call: Call) -> Hashable | None:
         """Return the state after a call, or None if the call's response is impossible."""
-        if call.observes:
-            return state if call.answer == state else None
-        if not call.returns and call.request == state:
+        if call.is_read_only:
+            return state if call.response == state else None
+        if not call.has_response and call.request == state:
             return None
         return bool(call.request)
 
@@ -35,12 +35,12 @@ def written(operation: Operation, value: bool) -> Call:
         operation=operation,
         f="write",
         request=value,
-        answer=None,
+        response=None,
         revision=None,
         rank=None,
-        returns=operation.is_ok,
-        observes=False,
-        twin=value,
+        has_response=operation.is_ok,
+        is_read_only=False,
+        effect_key=value,
     )
 
 
@@ -50,10 +50,10 @@ def observed(operation: Operation, value: bool) -> Call:
         operation=operation,
         f="read",
         request=None,
-        answer=value,
+        response=value,
         revision=None,
         rank=None,
-        returns=True,
-        observes=True,
-        twin=value,
+        has_response=True,
+        is_read_only=True,
+        effect_key=value,
     )

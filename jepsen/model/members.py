@@ -29,18 +29,20 @@ class Membership:
             operation=operation,
             f=operation.f,
             request=operation.request,
-            answer=operation.answer,
+            response=operation.response,
             revision=None,
             rank=None,
-            returns=not unknown,
-            observes=operation.f == "list",
-            twin=(operation.f, str(operation.request)),
+            has_response=not unknown,
+            is_read_only=operation.f == "list",
+            effect_key=(operation.f, str(operation.request)),
         )
 
     def step(self, state: Members, call: Call) -> Hashable | None:
         """Return the members after a call, or None if the call is impossible in this state."""
         if call.f == "list":
-            listed = frozenset((member["peer"], bool(member["learner"])) for member in call.answer)
+            listed = frozenset(
+                (member["peer"], bool(member["learner"])) for member in call.response
+            )
             return state if listed == state else None
         peer = call.request["peer"]
         if call.f == "add":

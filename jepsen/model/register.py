@@ -20,12 +20,12 @@ class Call:
     operation: Operation
     f: str
     request: Any
-    answer: Any
+    response: Any
     revision: int | None
     rank: int | None
-    returns: bool
-    observes: bool
-    twin: Hashable
+    has_response: bool
+    is_read_only: bool
+    effect_key: Hashable
 
 
 class Model(Protocol):
@@ -66,12 +66,12 @@ def register_call(operation: Operation) -> Call | None:
         operation=operation,
         f=operation.f,
         request=operation.request,
-        answer=operation.answer,
+        response=operation.response,
         revision=revision,
         rank=write_rank(revision) if changed else read_rank(revision),
-        returns=not unknown,
-        observes=not changed,
-        twin=(operation.f, str(operation.request)),
+        has_response=not unknown,
+        is_read_only=not changed,
+        effect_key=(operation.f, str(operation.request)),
     )
 
 
@@ -90,11 +90,11 @@ class Register:
         """Return the state after a call, or None if the call is impossible in this state."""
         (value,) = state
         if call.f == "read":
-            return state if call.answer == value else None
+            return state if call.response == value else None
         if call.f == "write":
             return (call.request,)
         old, new = call.request
-        if call.returns and not call.operation.extra.get("succeeded", True):
+        if call.has_response and not call.operation.extra.get("succeeded", True):
             return state if value != old else None
         return (new,) if value == old else None
 
@@ -104,9 +104,9 @@ class Versioned:
     """A key's value, its mod revision (exact or a lower bound), and the last seen revision."""
 
     value: Any
-    mod: int
-    exact: bool
-    seen: int
+    mod_revision: int
+    is_exact: bool
+    seen_revision: int
 
 
 class RevisionRegister:
@@ -127,11 +127,11 @@ class RevisionRegister:
     def step(self, state: Versioned, call: Call) -> Hashable | None:
         """Return the state after a call, or None if the call is impossible in this state."""
         if call.f == "read":
-            return self._observe(state, call) if call.answer == state.value else None
+            return self._observe(state, call) if call.response == state.value else None
         if call.f == "write":
             return self._write(state, call, call.request)
         old, new = call.request
-        if call.returns and not call.operation.extra.get("succeeded", True):
+        if call.has_response and not call.operation.extra.get("succeeded", True):
             return self._observe(state, call) if state.value != old else None
         return self._write(state, call, new) if state.value == old else None
 
@@ -140,8 +140,8 @@ class RevisionRegister:
         if call.revision is None:
             # A blind write also discards the count of unknown writes before it. Otherwise
             # equivalent states would differ.
-            before = least if call.f == "cas" else state.seen
-            return Versioned(value, before + 1, False, state.seen)
+            before = least if call.f == "cas" else state.seen_revision
+            return Versioned(value, before + 1, False, state.seen_revision)
         if call.revision <= least:
             return None
         extra = call.operation.extra
@@ -156,15 +156,17 @@ class RevisionRegister:
             return None
         mod = call.operation.extra.get("mod_revision")
         if mod is None:
-            return Versioned(state.value, state.mod, state.exact, revision)
-        if mod > revision or (mod != state.mod if state.exact else mod < state.mod):
+            return Versioned(state.value, state.mod_revision, state.is_exact, revision)
+        if mod > revision or (
+            mod != state.mod_revision if state.is_exact else mod < state.mod_revision
+        ):
             return None
         return Versioned(state.value, mod, True, revision)
 
 
 def _least_revision(state: Versioned) -> int:
     """Return a lower bound on the revision of the store."""
-    return max(state.seen, state.mod)
+    return max(state.seen_revision, state.mod_revision)
 
 
 def _shows(pair: Any, state: Versioned) -> bool:
@@ -172,5 +174,5 @@ def _shows(pair: Any, state: Versioned) -> bool:
     if pair is None:
         return state.value is None
     mod = pair["mod_revision"]
-    agrees = mod == state.mod if state.exact else mod >= state.mod
+    agrees = mod == state.mod_revision if state.is_exact else mod >= state.mod_revision
     return bool(agrees and pair["value"] == state.value)

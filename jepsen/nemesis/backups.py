@@ -95,7 +95,7 @@ class RestoreDirectory(Nemesis):
         archived_index = max(row["last_index"] for row in windows)
         self.record(CUT, {"last": {}, "had": {"sql": archived_index}})
         founder = self.random.choice(self.cluster.servers)
-        self.cluster.restore_with(founder, self._backups.directory)
+        self.cluster.restore_from(founder, self._backups.directory)
         return {"founder": founder.name, "archived_index": archived_index}
 
 

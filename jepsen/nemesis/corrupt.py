@@ -100,7 +100,7 @@ class FlippedBits(Nemesis):
         node.start()
         deadline = time.monotonic() + PATIENCE_S
         while time.monotonic() < deadline and node.running:
-            if node.answers():
+            if node.is_serving():
                 return "started"
             time.sleep(0.1)
         why = "did not serve" if node.running else f"refused to start ({node.exit_code})"

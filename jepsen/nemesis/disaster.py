@@ -59,7 +59,7 @@ class Restore(Nemesis):
             return None
         self._last = None
         founder = self.random.choice(self.cluster.servers)
-        founder.lose_data()
+        founder.erase_data()
         founder.address.data_dir.rmdir()
         flags = [f"--bump-revision={BUMP}", "--mark-compacted"] * (self.random.random() < 0.5)
         dqlite_py(
@@ -73,7 +73,7 @@ class Restore(Nemesis):
             f"--initial-advertise-peer-urls={founder.address.peer_url}",
         )
         self.record(CUT, {"last": last, "had": self._had})
-        self.cluster.begin_with(founder)
+        self.cluster.restart_from(founder)
         return {"founder": founder.name, "flags": flags}
 
 
@@ -118,7 +118,7 @@ class Reset(Nemesis):
         if found is None:
             raise NeverReady(f"{survivor.name} was not reset: {told}")
         self.record(CUT, {"last": {"sql": int(found[1])}, "had": self._had})
-        self.cluster.begin_with(survivor)
+        self.cluster.restart_from(survivor)
         return told
 
 

@@ -26,7 +26,7 @@ class LostDisk(Nemesis):
     def start(self) -> Any:
         node = self.random.choice(self.cluster.nodes)
         node.kill()
-        node.lose_data()
+        node.erase_data()
         return node.name
 
     def stop(self) -> Any:
@@ -45,7 +45,7 @@ class LostDisk(Nemesis):
             node.start()
             if settled(node):
                 return "refused; removed; joined by the same line"
-            return f"refused; removed; replaced by {self.cluster.renew(node).name}"
+            return f"refused; removed; replaced by {self.cluster.replace_expelled(node).name}"
         except NeverReady as reason:
             return f"refused; not replaced: {str(reason)[:300]}"
 
@@ -77,8 +77,8 @@ class OldCopy(Nemesis):
     def _put_back(self, node: NodeProcess) -> str:
         node.kill()
         # Writes that only this member and one other have must first reach the third member.
-        self.cluster.wait_level(OTHERS_S)
-        node.lose_data()
+        self.cluster.wait_caught_up(OTHERS_S)
+        node.erase_data()
         shutil.copytree(self._copy, node.address.data_dir, dirs_exist_ok=True)
         shutil.rmtree(self._copy)
         node.start()
@@ -86,7 +86,7 @@ class OldCopy(Nemesis):
             return "went on"
         try:
             self.cluster.expel(node.name)
-            return f"refused; replaced by {self.cluster.renew(node).name}"
+            return f"refused; replaced by {self.cluster.replace_expelled(node).name}"
         except NeverReady as reason:
             return f"refused; not replaced: {str(reason)[:300]}"
 
@@ -95,7 +95,7 @@ def settled(node: NodeProcess) -> bool:
     """Wait until a member serves or exits, and return whether it serves. An exit is allowed."""
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline and node.running:
-        if node.answers():
+        if node.is_serving():
             return True
         time.sleep(0.1)
     node.retire()

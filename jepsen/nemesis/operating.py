@@ -33,7 +33,7 @@ class Moved(Nemesis):
         told = f"--initial-cluster={self.cluster.peer_list()}"
         for node in down:
             if len(down) == len(nodes):
-                node.moved = (*node.moved, told)
+                node.address_flags = (*node.address_flags, told)
             node.start()
         return names(down)
 

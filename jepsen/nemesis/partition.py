@@ -16,12 +16,12 @@ REPLACED_S = 4.0  # long enough for the other members to elect a leader and acce
 class Partition(Nemesis):
     """Cuts the links that ``links_to_cut`` returns, and later heals the network."""
 
-    def grudge(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.Pair]:
         """Return the directed links to cut."""
         raise AssertionError("a kind of partition chooses")
 
     def start(self) -> Any:
-        pairs = self.grudge()
+        pairs = self.links_to_cut()
         self.cluster.network.cut(pairs)
         return [f"{source} -x-> {target}" for source, target in pairs]
 
@@ -34,7 +34,7 @@ class IsolatedLeader(Partition):
 
     name = "partition-leader"
 
-    def grudge(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.Pair]:
         leader = self.cluster.leader() or self.random.choice(self.cluster.nodes)
         return grudges.isolated(leader.name, self.cluster.names)
 
@@ -61,7 +61,7 @@ class LongPartition(Partition):
 
     name = "partition-long"
 
-    def grudge(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.Pair]:
         names = self.cluster.names
         both_ways = grudges.isolated(self.random.choice(names), names)
         return self.random.choice([both_ways, grudges.one_way(names, self.random)])
@@ -77,7 +77,7 @@ class Halves(Partition):
 
     name = "partition-halves"
 
-    def grudge(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.Pair]:
         return grudges.halves(self.cluster.names, self.random)
 
 
@@ -86,7 +86,7 @@ class OneWay(Partition):
 
     name = "partition-one-way"
 
-    def grudge(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.Pair]:
         return grudges.one_way(self.cluster.names, self.random)
 
 
@@ -96,7 +96,7 @@ class Bridge(Partition):
     name = "partition-bridge"
     needs = Needs(members=5)
 
-    def grudge(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.Pair]:
         return grudges.bridge(self.cluster.names, self.random)
 
 
@@ -106,5 +106,5 @@ class Ring(Partition):
     name = "partition-ring"
     needs = Needs(members=5)
 
-    def grudge(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.Pair]:
         return grudges.ring(self.cluster.names, self.random)

@@ -48,7 +48,7 @@ class Certificates:
         for path, text in zip(self._paths("client"), self._client, strict=True):
             _replace(path, text)
 
-    def strangers(self) -> dict[str, grpc.ChannelCredentials | None]:
+    def invalid_credentials(self) -> dict[str, grpc.ChannelCredentials | None]:
         """Return, by description, the credentials of clients that no server may serve."""
         own, (certificate, key) = self._own, self._sign("stranger", "")
         self._revoke([self._serials["stranger"]])

@@ -81,7 +81,7 @@ class Cluster:
         return [node.name for node in self.nodes]
 
     @property
-    def everyone(self) -> list[NodeProcess]:
+    def all_nodes(self) -> list[NodeProcess]:
         """Every member that was ever created, including removed ones."""
         return list(self._made)
 
@@ -204,7 +204,7 @@ class Cluster:
             self._nodes[node.name] = node
         return node
 
-    def begin_with(self, founder: NodeProcess) -> None:
+    def restart_from(self, founder: NodeProcess) -> None:
         """Start ``founder`` as a cluster of its own, then erase all others and let them join.
 
         No member may be running. Returns when all serve. Raises NotReady.
@@ -213,19 +213,19 @@ class Cluster:
         founder.start()
         founder.wait_ready()
         for node in others:
-            node.lose_data()
+            node.erase_data()
             node.command = self.product.command(
                 node.address, [founder.address], self._settings, joining=True
             )
             node.start()
             node.wait_ready()
 
-    def restore_with(self, founder: NodeProcess, source: Path) -> None:
+    def restore_from(self, founder: NodeProcess, source: Path) -> None:
         """Like ``restart_from``, but the founder is erased and restores from ``source``."""
-        founder.lose_data()
+        founder.erase_data()
         command = self.product.command(founder.address, [], self._settings, joining=False)
         founder.command = [*command, f"--restore={source}"]
-        self.begin_with(founder)
+        self.restart_from(founder)
         founder.command = command
 
     def expel(self, name: str) -> None:
@@ -259,11 +259,11 @@ class Cluster:
         """Remove a member and add a new one with the same role. Raises NotReady."""
         return self.add(is_witness=self.remove(name).is_witness)
 
-    def renew(self, expelled: NodeProcess) -> NodeProcess:
+    def replace_expelled(self, expelled: NodeProcess) -> NodeProcess:
         """Replace a member that is already expelled with a new one. Raises NotReady."""
         return self.add(is_witness=self._retire(expelled.name).is_witness)
 
-    def wait_level(self, timeout_s: float) -> None:
+    def wait_caught_up(self, timeout_s: float) -> None:
         """Wait until all running members have applied what is committed now.
 
         A linearizable read on each member waits for exactly that. Raises NotReady.
@@ -276,7 +276,7 @@ class Cluster:
     def move(self, node: NodeProcess) -> None:
         """Give a stopped member a new peer address."""
         node.address = self.network.move(node.address)
-        node.moved = (
+        node.address_flags = (
             f"--listen-peer-urls={node.address.listen_peer_url}",
             f"--initial-advertise-peer-urls={node.address.peer_url}",
         )

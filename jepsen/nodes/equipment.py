@@ -44,7 +44,7 @@ class Needs:
     loses_writes: bool = False  # the nemesis loses acknowledged writes, as disaster recovery does
     backups: bool = False  # members archive their changes in a shared directory
 
-    def joined(self, other: Needs) -> Needs:
+    def combined_with(self, other: Needs) -> Needs:
         """Return the combined requirements of both."""
         counts = [c for c in (self.snapshot_count, other.snapshot_count) if c is not None]
         return Needs(

@@ -44,7 +44,7 @@ class NodeProcess:
         self.launcher: Sequence[str] = ()  # a program that execs the rest of the command line
         self.command: Sequence[str] = ()
         self.flags: Sequence[str] = ()
-        self.moved: Sequence[str] = ()
+        self.address_flags: Sequence[str] = ()
         self.environment: dict[str, str] = {}
         self.after_kill: Callable[[], object] = lambda: None
         self.credentials: grpc.ChannelCredentials | None = None
@@ -102,7 +102,7 @@ class NodeProcess:
     def start(self, more: Mapping[str, str] | None = None) -> None:
         """Start the process without waiting for it to serve."""
         assert not self.running, f"{self.name} runs already"
-        self.note_crash()
+        self.record_crash()
         self.address.directory.mkdir(parents=True, exist_ok=True)
         self.starts += 1
         with self.log_path.open("wb") as log:
@@ -118,7 +118,12 @@ class NodeProcess:
         self._ledger.add_process(self._process.pid)
 
     def _whole_command(self) -> list[str]:
-        command = [*self.command, *["--witness"] * self.is_witness, *self.flags, *self.moved]
+        command = [
+            *self.command,
+            *["--witness"] * self.is_witness,
+            *self.flags,
+            *self.address_flags,
+        ]
         if self.address.namespace is None:
             return [*self.launcher, *command]
         return [*self.launcher, "ip", "netns", "exec", self.address.namespace, *command]
@@ -138,13 +143,13 @@ class NodeProcess:
         )
         return done.stdout
 
-    def note_crash(self) -> None:
+    def record_crash(self) -> None:
         """Record a crash if the process exited without being asked to."""
         if self._process is not None and self.exit_code is not None and not self._killed:
             self.crashes.append(f"ended with {self.exit_code}: {self.log_tail()}")
             self._killed = True
 
-    def answers(self, timeout_s: float = 1.0) -> bool:
+    def is_serving(self, timeout_s: float = 1.0) -> bool:
         """Return whether the member serves a linearizable read or, as a witness, is healthy."""
         if self.is_witness:
             return self._is_healthy(timeout_s)
@@ -167,7 +172,7 @@ class NodeProcess:
         while time.monotonic() < deadline:
             if not self.running:
                 raise NeverReady(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
-            if self.answers():
+            if self.is_serving():
                 return
             time.sleep(POLL_S)
         raise NeverReady(f"{self.name}: not ready in {timeout_s} s:\n{self.log_tail()}")
@@ -176,7 +181,7 @@ class NodeProcess:
         """Send SIGKILL and wait for the process to exit."""
         if self._process is None:
             return
-        self.note_crash()
+        self.record_crash()
         self._killed = True
         self._process.kill()
         self._process.wait(STOP_TIMEOUT_S)
@@ -184,7 +189,7 @@ class NodeProcess:
         self.paused = False
         self.after_kill()
 
-    def lose_data(self) -> None:
+    def erase_data(self) -> None:
         """Empty the data directory without removing it, since it may be a mount point."""
         for path in self.address.data_dir.iterdir():
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()

@@ -78,7 +78,7 @@ def _bar(operation: Operation, columns: Sequence[int], row: int, marked: bool) -
 
 def _label(operation: Operation) -> str:
     key = "" if operation.key is None else f" {operation.key}"
-    value = operation.answer if operation.type == OK and operation.answer is not None else None
+    value = operation.response if operation.type == OK and operation.response is not None else None
     told = operation.request if value is None else value
     revision = "" if operation.revision is None else f" @{operation.revision}"
     return f"{operation.f}{key} {brief(told, 300)}{revision}"

@@ -57,7 +57,7 @@ class AlchemyBank(Workload):
         registry = orm.registry()
         registry.map_imperatively(Account, sa.Table("accounts", registry.metadata, *columns))
         self._sa, self._orm, self._account = sa, orm, Account
-        self._connections.lay_out(session, LAYOUT)
+        self._connections.create_database(session, LAYOUT)
 
     def step(self, session: Session) -> None:
         random = session.random
@@ -87,7 +87,7 @@ class AlchemyBank(Workload):
 
         if self._engine is not None:
             self._engine.dispose()
-        self._connections.each_member(session, read)
+        self._connections.on_each_member(session, read)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_bank(operations, total=ACCOUNTS * BALANCE)]

@@ -198,7 +198,7 @@ class Users(Workload):
         """Read or write as a user or as root, and return the outcome."""
         text, version = token or ("", None)
         value: dict[str, Any] = {"user": user, "range": keys, "version": version}
-        node = session.pick()
+        node = session.pick_server()
         reads = user == ROOT or session.random.random() < 0.5
         if not reads:
             value["value"] = next(self._values)
@@ -228,7 +228,9 @@ class Users(Workload):
 
     def close(self, session: Session) -> None:
         """Read everything that was written."""
-        session.repeat(lambda: self._ask(session, ROOT, "p", None) is not None, within_s=CLOSING_S)
+        session.retry_until(
+            lambda: self._ask(session, ROOT, "p", None) is not None, within_s=CLOSING_S
+        )
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_permissions(operations, time_limit_s=self.scale.check_limit_s)]
@@ -236,7 +238,7 @@ class Users(Workload):
 
 def _change(session: Session, f: str, key: str, value: Any, request: Any) -> Answer | None:
     """Send a change of users or roles as root, and record it."""
-    node = session.pick()
+    node = session.pick_server()
 
     def call(_: EtcdClient) -> Answer:
         node.client.call(request, TIMEOUT_S)

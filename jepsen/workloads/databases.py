@@ -81,10 +81,10 @@ class Databases(Workload):
             _perform(session, "drop", name, other, if_exists=True)
 
     def close(self, session: Session) -> None:
-        session.repeat(partial(_perform, session, "list", "", None), within_s=OPENING_TRIES_S)
+        session.retry_until(partial(_perform, session, "list", "", None), within_s=OPENING_TRIES_S)
         for number in range(NAMES):
             read = partial(_perform, session, "read", f"d{number}", None)
-            if not session.repeat(read, within_s=OPENING_TRIES_S):
+            if not session.retry_until(read, within_s=OPENING_TRIES_S):
                 raise Refused("UNAVAILABLE", f"cannot read d{number} after all faults have ended")
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:

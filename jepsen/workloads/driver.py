@@ -56,7 +56,7 @@ class Connections:
         self._database = database
         self._open: dict[tuple[int, str | None], tuple[list[str], Any]] = {}
 
-    def of(self, session: Session, level: str | None = "DEFERRED") -> Any:
+    def get(self, session: Session, level: str | None = "DEFERRED") -> Any:
         """Return the session's connection for a level, or None if no server is reachable."""
         names, place = session.cluster.names, (session.number, level)
         known, connection = self._open.get(place, ([], None))
@@ -79,7 +79,7 @@ class Connections:
         given = {**security(session.cluster), **more}
         return dqlite_py.connect(url(session.cluster, self._database, session.random), **given)
 
-    def lay_out(self, session: Session, script: str) -> None:
+    def create_database(self, session: Session, script: str) -> None:
         """Create the database and run a script in it. Raises RpcFailed on failure."""
         try:
             connection = self.connect(session, create=True, timeout_s=OPENING_S)
@@ -88,7 +88,7 @@ class Connections:
         except dqlite_py.Error as error:
             raise Refused("UNAVAILABLE", f"no database before the start: {error}") from error
 
-    def each_member(self, session: Session, ask: Callable[[Any], bool]) -> None:
+    def on_each_member(self, session: Session, ask: Callable[[Any], bool]) -> None:
         """Call ``read`` for each member, with a connection that knows only that member."""
         for node in session.cluster.servers:
             there = f"dqlite://{node.address.client}/{self._database}"
@@ -103,7 +103,7 @@ class Connections:
                 finally:
                     connection.close()
 
-            session.repeat(attempt, within_s=OPENING_S)
+            session.retry_until(attempt, within_s=OPENING_S)
 
     def close(self) -> None:
         """Close all connections."""

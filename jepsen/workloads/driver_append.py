@@ -72,19 +72,19 @@ class DriverAppends(Workload):
 
     name = "driver-append"
     needs_sql = True
-    letter: ClassVar[str] = "d"
+    key_prefix: ClassVar[str] = "d"
     """The prefix of the lists' names, which is unique among the workloads."""
 
     def __init__(self, random: Random, scale: Scale) -> None:
         super().__init__(random, scale)
         self.connections = Connections(self.name)
-        self._keys = RotatingKeys(self.letter, LIVE_KEYS, OPERATIONS_PER_KEY)
+        self._keys = RotatingKeys(self.key_prefix, LIVE_KEYS, OPERATIONS_PER_KEY)
         self._used: dict[str, None] = {}
         self._values = iter(range(1, 1 << 40))
         self._programs = itertools.count()
 
     def open(self, session: Session) -> None:
-        self.connections.lay_out(session, self.layout())
+        self.connections.create_database(session, self.schema())
 
     def step(self, session: Session) -> None:
         random = session.random
@@ -96,7 +96,7 @@ class DriverAppends(Workload):
             else:
                 micro.append(["append", key, next(self._values)])
         level = random.choice(LEVELS)
-        connection = self.connections.of(session, level)
+        connection = self.connections.get(session, level)
         if connection is None:
             return
         if all(name == "r" for name, _, _ in micro):
@@ -113,16 +113,16 @@ class DriverAppends(Workload):
             return all(self._read(session, connection, ["r", key, None]) for key in self._used)
 
         self.connections.close()
-        self.connections.each_member(session, read)
+        self.connections.on_each_member(session, read)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_list_append(transactions(operations)), check_staleness(operations)]
 
-    def layout(self) -> str:
+    def schema(self) -> str:
         """Return the script that creates the tables."""
         return LAYOUT
 
-    def answer(self, done: Sequence[Any]) -> Answer:
+    def to_reply(self, done: Sequence[Any]) -> Answer:
         """Return the response of an operation, given its completed micro-operations."""
         return Answer(done)
 
@@ -147,7 +147,7 @@ class DriverAppends(Workload):
             with outcomes():
                 done = self.run(connection, *micro, consistency=consistency)
                 connection.commit()  # under IMMEDIATE, even a read blocks all writers
-                return self.answer([done])
+                return self.to_reply([done])
 
         done = session.record("txn", work, value=[micro], extra=extra, reads_only=True)
         if done is None:
@@ -156,13 +156,13 @@ class DriverAppends(Workload):
 
     def _step_by_step(self, session: Session, connection: Any, micro: Micro, level: str) -> None:
         """Record each read before the first write separately, and the rest as one operation."""
-        extra = {"isolation": level, "program": f"{self.letter}{next(self._programs)}"}
+        extra = {"isolation": level, "program": f"{self.key_prefix}{next(self._programs)}"}
         first = next(place for place, each in enumerate(micro) if each[0] == "append")
         for each in micro[:first]:
 
             def work(each: Sequence[Any] = each) -> Answer:
                 with outcomes():
-                    return self.answer([self.run(connection, *each)])
+                    return self.to_reply([self.run(connection, *each)])
 
             if session.record("txn", work, value=[each], extra=extra, reads_only=True) is None:
                 connection.rollback()
@@ -191,7 +191,7 @@ class DriverAppends(Workload):
                         self._undo(connection, each[1])
                     done.append(self.run(connection, *each))
                 connection.commit()
-                return self.answer(done)
+                return self.to_reply(done)
 
         reads_only = all(name == "r" for name, _, _ in micro)
         done = session.record("txn", work, value=micro, extra=extra, reads_only=reads_only)

@@ -48,17 +48,17 @@ class DriverLarge(DriverAppends):
     """Runs transactions that exceed a lowered limit, and so are replicated in parts."""
 
     name = "driver-large"
-    letter = "l"
-    lowered: ClassVar[tuple[str, ...]] = (SMALL_PARTS,)
+    key_prefix = "l"
+    lowered_limits: ClassVar[tuple[str, ...]] = (SMALL_PARTS,)
     rows: ClassVar[int] = SMALL_ROWS
 
-    def layout(self) -> str:
+    def schema(self) -> str:
         return LAYOUT.format(rows=self.rows, filler=FILLER_BYTES)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [*super().check(operations, events), check_whole(operations, rows=self.rows)]
 
-    def answer(self, done: Sequence[Any]) -> Answer:
+    def to_reply(self, done: Sequence[Any]) -> Answer:
         marks = [found for *_, found in done if found is not None]
         return Answer([micro[:3] for micro in done], {"marks": marks})
 
@@ -75,5 +75,5 @@ class DriverHuge(DriverLarge):
 
     name = "driver-huge"
     in_matrix = False
-    lowered = ()
+    lowered_limits = ()
     rows = HUGE_ROWS

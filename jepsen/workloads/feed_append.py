@@ -99,7 +99,7 @@ class FeedAppends(SqlAppends):
 
         def begin() -> bool:
             try:
-                client = session.client(session.pick())
+                client = session.client(session.pick_server())
                 self._database.execute(session, client, [statement(KEEP)])
                 connection = dqlite_py.connect(names, **driver.security(session.cluster))
                 with closing(connection), closing(connection.changes()) as feed:
@@ -108,7 +108,7 @@ class FeedAppends(SqlAppends):
                 return False
             return True
 
-        if not session.repeat(begin, within_s=OPENING_TRIES_S):
+        if not session.retry_until(begin, within_s=OPENING_TRIES_S):
             raise Refused("UNAVAILABLE", "no feed before the start")
         self._database.create(session, *map(statement, (*LAYOUT, MARKS)))
 

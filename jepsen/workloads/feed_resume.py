@@ -98,7 +98,7 @@ class Reading:
         """Seconds since the last change, or since the feed was opened."""
         return time.monotonic() - self._last_change_s
 
-    def has_enough(self) -> bool:
+    def is_stretch_over(self) -> bool:
         """Return whether a short stretch is over."""
         patience_s = IDLE_S if self.responses else TIMEOUT_S
         return len(self.responses) >= MAX_RESPONSES or self.idle_s > patience_s
@@ -117,7 +117,7 @@ class FeedResume(Workload):
         self._names = itertools.count()
 
     def open(self, session: Session) -> None:
-        if not session.repeat(partial(self._create, session), within_s=OPENING_TRIES_S):
+        if not session.retry_until(partial(self._create, session), within_s=OPENING_TRIES_S):
             raise Refused("UNAVAILABLE", "no feed before the start")
 
     def step(self, session: Session) -> None:
@@ -131,7 +131,7 @@ class FeedResume(Workload):
             self._create(session)
         elif random.random() < FOLLOW_SHARE:
             since = log.choose(tables, random)
-            node_or_driver = None if random.random() < DRIVER_SHARE else session.pick()
+            node_or_driver = None if random.random() < DRIVER_SHARE else session.pick_server()
             self._follow(session, log, tables, since, node_or_driver)
         else:
             self._write(session, log.database)
@@ -140,8 +140,8 @@ class FeedResume(Workload):
         for log in self._logs:
             for tables in FILTERS:
                 reach_end = partial(self._reaches_end, session, log, tables)
-                session.repeat(reach_end, within_s=OPENING_TRIES_S)
-            session.repeat(partial(_read, session, log.database), within_s=OPENING_TRIES_S)
+                session.retry_until(reach_end, within_s=OPENING_TRIES_S)
+            session.retry_until(partial(_read, session, log.database), within_s=OPENING_TRIES_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         del events
@@ -152,7 +152,7 @@ class FeedResume(Workload):
         number = next(self._names)
         if self._logs and number >= MAX_DATABASES:
             return False
-        database, client = Database(f"feed{number}"), session.client(session.pick())
+        database, client = Database(f"feed{number}"), session.client(session.pick_server())
         try:
             client.call(sql.CreateDatabaseRequest(name=database.name), TIMEOUT_S)
             for text in LAYOUT:
@@ -185,7 +185,7 @@ class FeedResume(Workload):
         session.perform("write", call, key=database.name, value={"id": serial, "rows": rows})
 
     def _reaches_end(self, session: Session, log: Log, tables: Tables) -> bool:
-        reading = self._follow(session, log, tables, log.newest(tables), session.pick())
+        reading = self._follow(session, log, tables, log.newest(tables), session.pick_server())
         return bool(reading.responses) and reading.responses[0]["rows"] is None
 
     def _follow(
@@ -206,7 +206,7 @@ class FeedResume(Workload):
             if node is None:
                 asyncio.run(_read_with_driver(session, request, reading))
             else:
-                is_over = session.stopping.is_set if is_endless else reading.has_enough
+                is_over = session.stopping.is_set if is_endless else reading.is_stretch_over
                 _read_with_grpc(session.client(node), request, reading, is_over)
             outcome = {"refusal": reading.refusal, "idle_s": round(reading.idle_s, 3)}
             return Answer({"responses": reading.responses, **outcome})
@@ -263,7 +263,7 @@ async def _read_with_driver(
             dqlite_py.aconnect(url, **driver.security(session.cluster)) as connection,
             await connection.changes(*request.tables, since=request.since) as feed,
         ):
-            while not reading.has_enough() and reading.idle_s < 2 * IDLE_S:
+            while not reading.is_stretch_over() and reading.idle_s < 2 * IDLE_S:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(session.random.choice([0.001, IDLE_S])):
                         reading.add(*await anext(feed))

@@ -12,7 +12,7 @@ class HttpAppends(SqlAppends):
     """Sends each transaction as one HTTP request, and reads at every consistency level."""
 
     name = "http-append"
-    letter = "h"
+    key_prefix = "h"
     keyed_share = 0.0
 
     def __init__(self, *scale: Any) -> None:

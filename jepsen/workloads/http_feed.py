@@ -28,7 +28,7 @@ class HttpFeed(HttpAppends):
     """Appends to lists over HTTP, and follows their change feed."""
 
     name = "http-feed"
-    letter = "f"
+    key_prefix = "f"
 
     def __init__(self, *scale: Any) -> None:
         super().__init__(*scale)
@@ -39,15 +39,15 @@ class HttpFeed(HttpAppends):
 
         def begin() -> bool:
             try:
-                client = session.client(session.pick())
-                self._http.keep_changes(client)
+                client = session.client(session.pick_server())
+                self._http.enable_change_log(client)
                 position, _ = next(self._http.changes(client, "", SILENT_S))
             except (Refused, Aborted, StopIteration):
                 return False
             self._positions = dict.fromkeys(range(FOLLOWERS), position)
             return True
 
-        if not session.repeat(begin, within_s=OPENING_TRIES_S):
+        if not session.retry_until(begin, within_s=OPENING_TRIES_S):
             raise Refused("UNAVAILABLE", "no feed before the start")
 
     def step(self, session: Session) -> None:
@@ -58,7 +58,7 @@ class HttpFeed(HttpAppends):
 
     def close(self, session: Session) -> None:
         super().close(session)
-        last = ["append", f"{self.letter}1", next(self._values)]
+        last = ["append", f"{self.key_prefix}1", next(self._values)]
 
         def write(client: EtcdClient) -> Answer:
             return Answer(self._at_once(session, client, [last], ""))
@@ -66,10 +66,10 @@ class HttpFeed(HttpAppends):
         def written() -> bool:
             return session.perform("txn", write, value=[last]) is not None
 
-        session.repeat(written, within_s=OPENING_TRIES_S)
+        session.retry_until(written, within_s=OPENING_TRIES_S)
         for number in self._positions:
             follow = partial(self._follow, session, number, last[1:])
-            session.repeat(follow, within_s=OPENING_TRIES_S)
+            session.retry_until(follow, within_s=OPENING_TRIES_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         # Workloads that share the cluster may have lists in other databases.
@@ -77,7 +77,7 @@ class HttpFeed(HttpAppends):
         return [*super().check(operations, events), check_feed(own)]
 
     def _is_own(self, operation: Operation) -> bool:
-        return all(str(key).startswith(self.letter) for _, key, _ in operation.request)
+        return all(str(key).startswith(self.key_prefix) for _, key, _ in operation.request)
 
     def _follow(self, session: Session, number: int, last: list[Any] | None = None) -> bool:
         """Continue a follower's feed, and return whether it delivered ``last``."""

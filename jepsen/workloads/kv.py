@@ -116,7 +116,7 @@ class WholeStore(Workload):
             )  # fmt: skip
             return call is not None
 
-        session.repeat(read, within_s=20.0)
+        session.retry_until(read, within_s=20.0)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_store(operations, time_limit_s=self.scale.check_limit_s)]

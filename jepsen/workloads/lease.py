@@ -86,7 +86,7 @@ class Leases(Workload):
             session.stopping.wait(CLOSING_PAUSE_S)
             return not left
 
-        session.repeat(look, within_s=CLOSING_S)
+        session.retry_until(look, within_s=CLOSING_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_leases(operations, events)]

@@ -52,7 +52,7 @@ class Contender:
     lease: int = 0
     ttl_s: int = 0
     renewed_s: float = 0.0
-    negligent: bool = False
+    skips_renewals: bool = False
     hold: Hold | None = None
 
 
@@ -72,7 +72,7 @@ class Locks(Workload):
         process = session.process
         if not contender.lease:
             self._begin(session, contender)
-        elif not contender.negligent and (
+        elif not contender.skips_renewals and (
             time.monotonic() - contender.renewed_s > contender.ttl_s / 3
         ):
             _renew(session, contender)
@@ -89,7 +89,7 @@ class Locks(Workload):
         asked_s = time.monotonic()
         if grant(session, lease, ttl_s) is not None:
             contender.lease, contender.ttl_s, contender.renewed_s = lease, ttl_s, asked_s
-            contender.negligent = session.random.random() < NEGLIGENT_SHARE
+            contender.skips_renewals = session.random.random() < NEGLIGENT_SHARE
 
     def _use(self, session: Session, contender: Contender, hold: Hold) -> None:
         if hold.writes_left is not None:
@@ -129,7 +129,7 @@ def _renew(session: Session, contender: Contender) -> None:
     if answer.value["ttl_s"] > 0:
         contender.renewed_s = asked_s
         return
-    contender.negligent = True  # the lease has expired
+    contender.skips_renewals = True  # the lease has expired
     if contender.hold is None:
         contender.lease = 0
     elif contender.hold.writes_left is None:

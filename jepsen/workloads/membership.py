@@ -35,7 +35,9 @@ class Members(Workload):
         self._known: list[str] = []
 
     def open(self, session: Session) -> None:
-        if not session.repeat(lambda: self._list(session) is not None, within_s=OPENING_TRIES_S):
+        if not session.retry_until(
+            lambda: self._list(session) is not None, within_s=OPENING_TRIES_S
+        ):
             raise Refused("UNAVAILABLE", "no list of members before the start")
 
     def step(self, session: Session) -> None:
@@ -57,7 +59,7 @@ class Members(Workload):
         return answer
 
     def close(self, session: Session) -> None:
-        session.repeat(lambda: self._list(session) is not None, within_s=OPENING_TRIES_S)
+        session.retry_until(lambda: self._list(session) is not None, within_s=OPENING_TRIES_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_membership(operations, time_limit_s=self.scale.check_limit_s)]

@@ -35,7 +35,7 @@ class HttpDatabase(Database):
         self._scheme = "https" if session.cluster.nodes[0].client_files else "http"
 
         def attempt() -> bool:
-            address = session.client(session.pick()).address
+            address = session.client(session.pick_server()).address
             try:
                 self._ask(address, "/db/execute?transaction&create", layout)
             except Refused:
@@ -45,7 +45,7 @@ class HttpDatabase(Database):
                 return EXISTS in str(refused)
             return True
 
-        if not session.repeat(attempt, within_s=OPENING_TRIES_S):
+        if not session.retry_until(attempt, within_s=OPENING_TRIES_S):
             raise Refused("UNAVAILABLE", "no database before the start")
 
     def execute(
@@ -77,7 +77,7 @@ class HttpDatabase(Database):
         (rows,) = self._ask(client.address, f"/db/query?level={level}", [statement])
         return rows, 0
 
-    def keep_changes(self, client: EtcdClient) -> None:
+    def enable_change_log(self, client: EtcdClient) -> None:
         """Enable the change log of the database."""
         self._ask(client.address, "/db/execute?", [sql.Statement(sql=KEEP)])
 

@@ -55,7 +55,7 @@ class Prefixes(Workload):
 
     def close(self, session: Session) -> None:
         for store in (KEYS, SQL):
-            session.repeat(partial(self._read, session, store), within_s=OPENING_TRIES_S)
+            session.retry_until(partial(self._read, session, store), within_s=OPENING_TRIES_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_prefix(operations, events)]

@@ -58,7 +58,7 @@ class Rewinds(Workload):
     needs_sql = True
     may_lose_writes = True
     archives = True
-    lowered = (SMALL_PARTS,)
+    lowered_limits = (SMALL_PARTS,)
 
     def __init__(self, random: Random, scale: Scale) -> None:
         super().__init__(random, scale)
@@ -77,7 +77,7 @@ class Rewinds(Workload):
         # The release has no timelines, windows or verification, and takes no base snapshot.
         self._has_timelines = session.cluster.product.name != RELEASE
         if not self._has_timelines:
-            self._backups.run("save", f"--endpoints={session.pick().address.client_url}")
+            self._backups.run("save", f"--endpoints={session.pick_server().address.client_url}")
         # An outage that precedes the first base would leave a short run with nothing to check.
         deadline_s = time.monotonic() + CATCH_UP_TIMEOUT_S
         while not any(self._backups.directory.glob("*.zip")):

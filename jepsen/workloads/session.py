@@ -54,7 +54,7 @@ class Session:
         self._count = count
         self._clients: dict[str, EtcdClient] = {}
 
-    def pick(self) -> NodeProcess:
+    def pick_server(self) -> NodeProcess:
         """Return a random server, preferring those that are running."""
         nodes = self.cluster.servers
         running = [node for node in nodes if node.running]
@@ -80,7 +80,7 @@ class Session:
         node: NodeProcess | None = None,
     ) -> Answer | None:
         """Send one operation to one member and record it. Returns None unless it succeeded."""
-        node = node or self.pick()
+        node = node or self.pick_server()
         return self.record(
             f,
             lambda: call(self.client(node)),
@@ -115,23 +115,23 @@ class Session:
             outcome = classify(error, reads_only=reads_only)
             self.history.complete(invocation, outcome, value, error=str(error)[:200])
             if outcome == INFO:
-                self.renew()
+                self.next_process()
             if never_sent(error):
                 self.stopping.wait(AFTER_NO_CONNECTION_S)
             return None
         self.history.complete(invocation, OK, answer.value, extra=answer.extra)
         return answer
 
-    def renew(self) -> None:
+    def next_process(self) -> None:
         """Continue under a new process number, as the last operation may still be in flight."""
         self.process += self._count
 
-    def rest(self, rate_per_s: float) -> None:
+    def pace(self, rate_per_s: float) -> None:
         """Sleep for a random interval that gives this session its share of the rate."""
         mean_s = self._count / rate_per_s
         self.stopping.wait(min(self.random.expovariate(1 / mean_s), 4 * mean_s))
 
-    def repeat(self, work: Callable[[], bool], within_s: float) -> bool:
+    def retry_until(self, work: Callable[[], bool], within_s: float) -> bool:
         """Call ``work`` until it returns true. Returns False if the time runs out."""
         deadline = time.monotonic() + within_s
         while time.monotonic() < deadline:

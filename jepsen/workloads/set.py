@@ -45,7 +45,7 @@ class Sets(Workload):
 
     def close(self, session: Session) -> None:
         for group in range(self._last_set + 1):
-            session.repeat(
+            session.retry_until(
                 lambda name=f"s{group}": _read(session, name, serializable=False) is not None,
                 within_s=CLOSING_TRIES_S,
             )

@@ -26,8 +26,8 @@ Run = Callable[..., Rows]
 
 TRANSACTION_S = 4.0
 OTHERS_WAIT_MS = 500
-PATIENCE_S = 8.0
-LOST_ANSWERS_SHARE = 0.2
+RETRY_TIMEOUT_S = 8.0
+DISCARDED_RESPONSE_SHARE = 0.2
 OPENING_TRIES_S = 20.0
 CHANGED = "SQLITE_BUSY_SNAPSHOT"
 COMMIT = sql.TransactRequest(commit=sql.TransactRequest.Commit())
@@ -54,7 +54,7 @@ class Database:
         key = self.new_key()
 
         def attempt() -> bool:
-            client = session.client(session.pick())
+            client = session.client(session.pick_server())
             try:
                 client.call(sql.CreateDatabaseRequest(name=self.name, if_absent=True), TIMEOUT_S)
                 self.execute(session, client, layout, key=key)
@@ -62,7 +62,7 @@ class Database:
                 return False
             return True
 
-        if not session.repeat(attempt, within_s=OPENING_TRIES_S):
+        if not session.retry_until(attempt, within_s=OPENING_TRIES_S):
             raise Refused("UNAVAILABLE", "no database before the start")
 
     def new_key(self) -> str:
@@ -173,8 +173,8 @@ def _insist(session: Session, client: EtcdClient, ask: Callable[[EtcdClient], An
     Once an earlier attempt may be in flight, an SQLite error decides nothing. The exception is a
     version conflict, because an outdated version never becomes current again.
     """
-    deadline_s = time.monotonic() + PATIENCE_S
-    loses_answer = session.random.random() < LOST_ANSWERS_SHARE
+    deadline_s = time.monotonic() + RETRY_TIMEOUT_S
+    loses_answer = session.random.random() < DISCARDED_RESPONSE_SHARE
     unknown: Refused | None = None
     while True:
         try:
@@ -191,7 +191,7 @@ def _insist(session: Session, client: EtcdClient, ask: Callable[[EtcdClient], An
         if time.monotonic() > deadline_s:
             raise unknown
         session.stopping.wait(AFTER_NO_CONNECTION_S)
-        client = session.client(session.pick())
+        client = session.client(session.pick_server())
 
 
 def _next(stream: Stream, request: sql.TransactRequest, *, refusals: bool = False) -> Any:

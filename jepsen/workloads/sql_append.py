@@ -52,14 +52,14 @@ class SqlAppends(Workload):
 
     name = "sql-append"
     needs_sql = True
-    letter: ClassVar[str] = "a"
+    key_prefix: ClassVar[str] = "a"
     """The first letter of the lists' names."""
     keyed_share: ClassVar[float] = KEYED_SHARE
 
     def __init__(self, random: Random, scale: Scale) -> None:
         super().__init__(random, scale)
         self._database = Database("lists")
-        self._keys = RotatingKeys(self.letter, LIVE_KEYS, OPERATIONS_PER_KEY)
+        self._keys = RotatingKeys(self.key_prefix, LIVE_KEYS, OPERATIONS_PER_KEY)
         self._used: dict[str, None] = {}
         self._values = iter(range(1, 1 << 40))
         self._ways = {
@@ -95,7 +95,7 @@ class SqlAppends(Workload):
     def close(self, session: Session) -> None:
         """Read every list of the run, to reveal lost or duplicated elements."""
         micro = [["r", key, None] for key in self._used]
-        session.repeat(
+        session.retry_until(
             lambda: self._read(session, micro, sql.LINEARIZABLE), within_s=OPENING_TRIES_S
         )
 

@@ -81,7 +81,7 @@ class SqlBank(Workload):
         """Read the total on each member."""
         for node in session.cluster.servers:
             read = partial(self._read, session, "local", node)
-            session.repeat(read, within_s=OPENING_TRIES_S)
+            session.retry_until(read, within_s=OPENING_TRIES_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_bank(operations, total=ACCOUNTS * BALANCE)]

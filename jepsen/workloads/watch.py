@@ -101,7 +101,7 @@ class Watches(Workload):
             last[0] = answer.extra["revision"]
             return True
 
-        if not session.repeat(write, within_s=CONVERGE_S):
+        if not session.retry_until(write, within_s=CONVERGE_S):
             self._behind.append("nothing could be written at the end")
             return
         for watcher in self._watchers:
@@ -112,7 +112,7 @@ class Watches(Workload):
                 watch_once(session, watcher, CONVERGE_S / 4, until=last[0])
                 return watcher.next_revision > last[0]
 
-            if not session.repeat(caught_up, within_s=CONVERGE_S):
+            if not session.retry_until(caught_up, within_s=CONVERGE_S):
                 self._behind.append(f"{watcher.name} did not see revision {last[0]}")
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
@@ -133,7 +133,7 @@ def watch_once(session: Session, watcher: Watcher, window_s: float, until: int =
         "progress_notify": True,
         "filters": [],
     }
-    node = session.pick()
+    node = session.pick_server()
     invocation = session.history.invoke(session.process, "watch", value=fields, node=node.name)
     responses: list[dict[str, Any]] = []
     error: Refused | None = None
@@ -161,7 +161,7 @@ def watch_once(session: Session, watcher: Watcher, window_s: float, until: int =
         error=None if error is None else str(error)[:200],
     )
     if not ended:
-        session.renew()
+        session.next_process()
         session.stopping.wait(0.05)
     _advance(watcher, responses)
 

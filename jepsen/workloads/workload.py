@@ -45,7 +45,7 @@ class Workload:
     """An additional Python package that the clients need."""
     flags: ClassVar[tuple[str, ...]] = ()
     """Additional flags for the servers."""
-    lowered: ClassVar[tuple[str, ...]] = ()
+    lowered_limits: ClassVar[tuple[str, ...]] = ()
     """The server limits that ``jepsen.controls`` lowers for this workload."""
     login: ClassVar[Login | None] = None
     """The tester's own login, if the workload enables authentication."""

@@ -32,7 +32,7 @@ class AllSql(Workload):
 
     name = "all-sql"
     needs_sql = True
-    lowered = DriverLarge.lowered
+    lowered_limits = DriverLarge.lowered_limits
 
     def __init__(self, random: Random, scale: Scale) -> None:
         super().__init__(random, scale)

@@ -70,7 +70,7 @@ def legal(order: tuple[Operation, ...]) -> bool:
             value = each.request
         elif each.f == "read":
             wrote = False
-            if each.answer != value:
+            if each.response != value:
                 return False
         else:
             old, new = each.request
@@ -135,7 +135,7 @@ def legal_lists(order: tuple[Operation, ...]) -> bool:
     for place, each in enumerate(order):
         if any(later.end < each.start for later in order[place + 1 :]):
             return False
-        for name, key, value in each.answer:
+        for name, key, value in each.response:
             if name == "append":
                 lists[key] = [*lists[key], value]
             elif lists[key] != value:
@@ -188,7 +188,7 @@ def legal_store(order: tuple[Operation, ...]) -> bool:
         request = each.request
         parts = ([], [request], []) if each.f != "txn" else tuple(request.values())
         value, extra = store.txn(*parts)
-        if each.is_ok and (value != each.answer or extra["revision"] != each.revision):
+        if each.is_ok and (value != each.response or extra["revision"] != each.revision):
             return False
     return True
 

@@ -99,7 +99,7 @@ def legal(order: tuple[Operation, ...]) -> bool:
         if any(later.end < each.start for later in order[place + 1 :]):
             return False
         answer, _ = store.run(each.request)
-        if each.is_ok and answer != each.answer:
+        if each.is_ok and answer != each.response:
             return False
     return True
 

@@ -48,19 +48,19 @@ class Bench:
     def __init__(self, folder: Path) -> None:
         self.said: list[str] = []
         self.options = Options(workload="", time_limit_s=60.0)
-        self.folder = folder / "matrix" / "dqlite-c1"
-        self.folder.mkdir(parents=True)
+        self.directory = folder / "matrix" / "dqlite-c1"
+        self.directory.mkdir(parents=True)
 
     def run(self, verdicts: dict[str, str], **more: Any) -> list[dict[str, Any]]:
-        (self.folder / "verdicts").write_text(json.dumps(verdicts))
+        (self.directory / "verdicts").write_text(json.dumps(verdicts))
         fields = {"resume": True, "again_failed": False, **more}
-        fields.setdefault("say", self.said.append)
+        fields.setdefault("log", self.said.append)
         matrix = Matrix(self.options, len(CELLS), commit="c1", **fields)
         return matrix.run(CELLS)
 
     def calls(self) -> list[str]:
         """Return the cells that were run since the last call, in order of their names."""
-        file = self.folder / "runs" / "calls"
+        file = self.directory / "runs" / "calls"
         found = sorted(file.read_text().split()) if file.exists() else []
         file.unlink(missing_ok=True)
         return found
@@ -127,7 +127,7 @@ def test_a_stopped_matrix_leaves_no_outcome_for_running_cells(bench: Bench) -> N
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        bench.run({"kv": "valid", "set": "takes long"}, say=stop)
+        bench.run({"kv": "valid", "set": "takes long"}, log=stop)
     bench.calls()
     assert verdicts_of(bench.run({"set": "valid"})) == ["valid"] * 3
     assert bench.calls() == ["set.kill-all", "set.none"]
@@ -150,8 +150,8 @@ def test_what_cannot_run_is_left_out_with_its_reason_and_tried_at_the_next_time(
 
 
 def test_a_cell_of_another_commit_is_not_counted_as_valid(bench: Bench) -> None:
-    (bench.folder / "verdicts").write_text(json.dumps({"kv": "valid", "set": "valid"}))
-    bench.folder.rename(bench.folder.with_name("dqlite-c2"))
+    (bench.directory / "verdicts").write_text(json.dumps({"kv": "valid", "set": "valid"}))
+    bench.directory.rename(bench.directory.with_name("dqlite-c2"))
     matrix = Matrix(bench.options, 1, True, False, bench.said.append, commit="c2")
     assert verdicts_of(matrix.run(CELLS)) == ["failed"] * 3
 

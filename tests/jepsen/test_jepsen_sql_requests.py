@@ -34,7 +34,7 @@ class Members:
         self.stopping = threading.Event()
         self.stopping.set()
 
-    def pick(self) -> None:
+    def pick_server(self) -> None:
         return None
 
     def client(self, _node: None) -> Members:
@@ -68,7 +68,7 @@ class Members:
 
 @pytest.fixture(autouse=True)
 def no_answer_is_thrown_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "LOST_ANSWERS_SHARE", 0)
+    monkeypatch.setattr(requests, "DISCARDED_RESPONSE_SHARE", 0)
 
 
 def execute(members: Members, key: str) -> None:
@@ -98,7 +98,7 @@ def test_a_refused_statement_decides_nothing_while_the_first_request_may_be_unde
     for answers in ([REFUSED], [LOST, CHANGED]):
         with pytest.raises(StatementRefused):
             execute(Members(*answers), "0:k")
-    monkeypatch.setattr(requests, "PATIENCE_S", 0)
+    monkeypatch.setattr(requests, "RETRY_TIMEOUT_S", 0)
     with pytest.raises(Refused, match="timed out"):
         execute(Members(LOST, REFUSED), "0:k")
 

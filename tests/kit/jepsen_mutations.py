@@ -51,7 +51,7 @@ def stale_answer(rng: random.Random, events: list[Event]) -> list[Event] | None:
         for _ in range(SAMPLES if len(group) > 2 else 0):
             old, between, new = sorted(rng.sample(group, 3), key=lambda each: each.start)
             apart = old.end < between.start and between.end < new.start
-            if apart and old.answer not in (between.answer, new.answer):
+            if apart and old.response not in (between.response, new.response):
                 places.append((old, new))
     if not places:
         return None
@@ -68,7 +68,7 @@ def refused_write(rng: random.Random, events: list[Event]) -> list[Event] | None
         number
         for each in pair(events)
         if each.is_ok
-        for number in set(re.findall(r"\b\d+\b", json.dumps(each.answer)))
+        for number in set(re.findall(r"\b\d+\b", json.dumps(each.response)))
     )
     places = []
     for each in pair(events):
@@ -100,17 +100,17 @@ def lost_element(rng: random.Random, events: list[Event]) -> list[Event] | None:
     places = [
         (new, element)
         for old in reads
-        if isinstance(old.answer, list)
+        if isinstance(old.response, list)
         for new in reads
         if new.key == old.key and old.end < new.start and not new.serializable
-        for element in old.answer
-        if element in new.answer
+        for element in old.response
+        if element in new.response
     ]
     if not places:
         return None
     new, element = rng.choice(places)
     assert new.completion is not None
-    return changed(events, replace(new.completion, value=[e for e in new.answer if e != element]))
+    return changed(events, replace(new.completion, value=[e for e in new.response if e != element]))
 
 
 def revived_element(rng: random.Random, events: list[Event]) -> list[Event] | None:
@@ -184,7 +184,7 @@ def repeated_response(rng: random.Random, events: list[Event]) -> list[Event] | 
 
 def vanished_key(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Make a leased key disappear although it is seen again later."""
-    seen = [each for each in pair(events) if each.f == "observe" and each.is_ok and each.answer]
+    seen = [each for each in pair(events) if each.f == "observe" and each.is_ok and each.response]
     keys = {each.key for each in pair(events) if each.f == "put" and each.is_ok}
     places = [
         each
