@@ -63,7 +63,7 @@ def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
     play(tmp_path, scene)
 
 
-@pytest.mark.parametrize("forged", [{"term": 1 << 40}, {"previous": 3}])
+@pytest.mark.parametrize("forged", [{"term": 1 << 40}, {"previous_index": 3}])
 def test_members_stop_rather_than_apply_frames_of_another_prefix(
     tmp_path: Path, forged: dict[str, int]
 ) -> None:
