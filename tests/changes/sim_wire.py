@@ -68,13 +68,15 @@ class SimWire:
         self._member = member
         self._streams: list[SimStream] = []
 
-    async def listen(self, _method: object, request: Any, _metadata: object) -> SimStream:
+    async def open_server_stream(
+        self, _method: object, request: Any, _metadata: object
+    ) -> SimStream:
         if not self._member.up:
             raise CallFailed("UNAVAILABLE", "failed to connect")
         self._streams.append(SimStream(self._member, request))
         return self._streams[-1]
 
-    async def pause(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     async def close(self) -> None:

@@ -414,11 +414,12 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant("Permitted user statements behave as in sqlite3", ("test_sqlite_statements",)),
         Invariant(
-            "Every table that a statement may read or write is reported", ("test_sqlite_touched",)
+            "Every table that a statement may read or write is reported",
+            ("test_sqlite_table_access",),
         ),
         Invariant(
             "Indexes that depend on SQLite's version are detected and rebuilt",
-            ("test_sqlite_renewal",),
+            ("test_sqlite_reindex",),
         ),
         Invariant(
             "No statement takes unbounded time, memory or stack; the server's statements get "
@@ -429,7 +430,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "Replaced functions and rewritten statements give SQLite's results",
             ("test_sqlite_rewrites",),
         ),
-        Invariant("Django's functions return the same results", ("test_sqlite_functions",)),
+        Invariant("Django's functions return the same results", ("test_sqlite_django_functions",)),
         Invariant(
             "An interactive transaction commits as one batch or has no effect",
             ("test_replica_transactions",),
