@@ -39,7 +39,7 @@ class SnapshotOrigin:
         0  # id of the cluster that this timeline branched from; 0 if there is none
     )
     branch_index: int = 0  # the last entry that this timeline took from its parent
-    has_reliable_time: bool = True  # false if no majority of the clocks agreed on ``time_s``
+    has_reliable_time: bool = True  # false if no clock majority agreed on ``unix_time_s``
 
     @property
     def first_replay_index(self) -> int:

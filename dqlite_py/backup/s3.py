@@ -103,7 +103,7 @@ def open_object(path: str) -> io.BufferedReader:
 
 
 def list_objects(directory: str) -> list[tuple[str, int]]:
-    """Return the name and size of each object directly below ``folder``."""
+    """Return the name and size of each object directly below ``directory``."""
     entries = _entries("list_objects_v2", "Contents", directory)
     with _translate_errors():
         return [(name, entry["Size"]) for name, entry in entries]
@@ -122,7 +122,7 @@ def start_upload(path: str) -> str:
 
 
 def unfinished_uploads(directory: str) -> list[tuple[str, str]]:
-    """Return the object name and id of each multipart upload directly below ``folder``."""
+    """Return the object name and id of each multipart upload directly below ``directory``."""
     uploads = _entries("list_multipart_uploads", "Uploads", directory)
     with _translate_errors():
         return [(name, upload["UploadId"]) for name, upload in uploads]
@@ -138,7 +138,7 @@ def abort_upload(path: str, upload_id: str) -> None:
 
 
 def _entries(operation: str, field: str, directory: str) -> list[tuple[str, Any]]:
-    """Return the entries of a paginated listing, each with its name relative to ``folder``."""
+    """Return the entries of a paginated listing, each with its name relative to ``directory``."""
     bucket, key = split_url(directory)
     prefix = f"{key}/" if key else ""
     with _translate_errors():

@@ -80,7 +80,7 @@ def require_supported_location(location: str) -> None:
 
 
 def require_usable_location(location: str) -> None:
-    """Check ``require_supported``, and also reject a bucket if boto3 is not installed."""
+    """Check ``require_supported_location``, and reject a bucket if boto3 is not installed."""
     require_supported_location(location)
     if s3.is_s3_url(location) and find_spec("boto3") is None:
         raise SnapshotRefused(reason=f"cannot use {location}: {s3.MISSING_BOTO3_MESSAGE}")

@@ -290,7 +290,7 @@ def _opened(
 ) -> Iterator[socket.socket]:
     """Yield a socket that is connected to the server, with TLS if ``target`` uses it.
 
-    Raises NotTrusted if the TLS handshake fails, and StartRefused for an unusable file.
+    Raises UntrustedServer if the TLS handshake fails, and StartRefused for an unusable file.
     """
     with _connect(target) as raw:
         if target.tls is None:

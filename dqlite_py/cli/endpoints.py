@@ -186,7 +186,7 @@ def endpoint_options(function: F) -> F:
 def connection_options(function: F) -> F:
     """Decorate a command with ``--endpoints``, the TLS options and ``--user``.
 
-    The command receives ``endpoints`` and ``tls`` (a ClientTls). The user is stored in click's
+    The command receives ``endpoints`` and ``tls`` options. The user is stored in click's
     context, where ``current_credentials`` finds it.
     """
 

@@ -77,7 +77,7 @@ def reset_service(flags: Sequence[str], source: str = "", *, reads_any_file: boo
 def rejoin_service(server: str) -> None:
     """Set this member's data aside and join the cluster at the client URLs ``server``.
 
-    Empty ``server`` stands for the URLs in the service's settings. Raises as ``reset`` does.
+    Empty ``server`` stands for the URLs in the service's settings. Raises as ``reset_service``.
     """
     with _exclusive():
         unit = read_unit()

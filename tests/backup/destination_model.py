@@ -2,7 +2,7 @@
 
 The model maps each path to the origin of the snapshot that it holds. An operation that returns
 must have taken effect. One that fails must leave the old state or the new one, never a mixture,
-and ``describe`` must never report another snapshot than the file contains.
+and ``read_summary`` must never report another snapshot than the file contains.
 """
 
 from __future__ import annotations

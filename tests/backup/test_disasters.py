@@ -309,7 +309,7 @@ def test_a_refused_upload_leaves_no_new_database() -> None:
                     http.request("POST", f"{page}?database=new&create", b"SQLite format 3\0damaged")
                     assert http.getresponse().status == 400
             request = sql_pb2.DropDatabaseRequest(name="used", if_unwritten=True)
-            run_blocking(servers.ask(DROP_DATABASE_RPC, request, Idempotency.NOT_IDEMPOTENT))
+            run_blocking(servers.call_unary(DROP_DATABASE_RPC, request, Idempotency.NOT_IDEMPOTENT))
             assert [one.name for one in run_blocking(admin.list_databases(servers))] == ["used"]
 
 

@@ -14,7 +14,7 @@ from dqlite_py.backup import scratch
 HOLDS = """
 import sys
 from dqlite_py.backup import scratch
-with scratch.folder(sys.argv[1]) as path:
+with scratch.temporary_directory(sys.argv[1]) as path:
     open(path + "/data", "w").close()
     print(path, flush=True)
     sys.stdin.read()

@@ -125,18 +125,18 @@ def test_a_forked_process_logs_although_its_parent_had_a_backlog(pipe, tmp_path:
     """Runs in a separate process, because forking pytest with its threads would warn."""
     code = """
 import logging, os, sys
-from dqlite_py.cli.logs import LineHandler
+from dqlite_py.cli.logs import NonBlockingLogHandler
 reader, writer = os.pipe()
-handler = LineHandler(writer)
+handler = NonBlockingLogHandler(writer)
 log = logging.getLogger()
 log.addHandler(handler)
 for _ in range(2000):
     log.warning("x" * 100)
-assert handler.is_behind
+assert handler.has_backlog
 child = os.fork()
 if not child:
     log.warning("of the child")
-    os._exit(0 if handler.is_behind else 1)
+    os._exit(0 if handler.has_backlog else 1)
 _, status = os.waitpid(child, 0)
 os._exit(status and 1)
 """
@@ -146,9 +146,9 @@ os._exit(status and 1)
 def test_queued_lines_are_written_before_a_normal_exit() -> None:
     code = """
 import logging
-from dqlite_py.cli.logs import LineHandler
+from dqlite_py.cli.logs import NonBlockingLogHandler
 log = logging.getLogger()
-log.addHandler(LineHandler(2))
+log.addHandler(NonBlockingLogHandler(2))
 for number in range(3000):
     log.warning("%d" + "x" * 100, number)
 """
