@@ -37,7 +37,7 @@ def write_empty_snapshot(path: Path | str, origin: SnapshotOrigin) -> SnapshotMa
 class PosedMember:
     """The replica, the saver and the clock of member n1, which has applied ten empty entries."""
 
-    cluster_id, member_id, applied_index, lineage = CLUSTER, 1, 10, (0, 0)
+    cluster_id, member_id, applied_index, branch_origin = CLUSTER, 1, 10, (0, 0)
 
     def __init__(self, *failures: Exception) -> None:
         """The first attempts to save a snapshot raise ``failures``."""
@@ -52,13 +52,13 @@ class PosedMember:
     def cluster_time(self) -> ClusterTimeReading:
         return ClusterTimeReading(self.now_s(), True, 0, "")
 
-    async def ready(self) -> None:
+    async def wait_ready(self) -> None:
         """The member is always ready."""
 
     async def read_barrier(self) -> None:
         """The member is always up to date."""
 
-    async def is_current(self) -> bool:
+    async def confirm_up_to_date(self) -> bool:
         return True
 
     def members(self) -> list[Any]:
@@ -67,7 +67,7 @@ class PosedMember:
     def retain_log_after(self, _index: int) -> None:
         """The log is never trimmed."""
 
-    def applied_after(self, index: int, _bytes_max: int) -> list[Entry]:
+    def applied_entries_after(self, index: int, _bytes_max: int) -> list[Entry]:
         indexes = range(index + 1, self.applied_index + 1)
         return [Entry(1, number, EntryKind.NORMAL, b"") for number in indexes]
 
@@ -103,7 +103,7 @@ class PosedMember:
 
         with pytest.MonkeyPatch.context() as patch:
             for module in ("schedule", "claims", "archiver"):
-                patch.setattr(f"dqlite_py.backup.{module}.beside", inline)
+                patch.setattr(f"dqlite_py.backup.{module}.run_in_backup_thread", inline)
             run_virtual(main)
         return health.destinations[0]
 
