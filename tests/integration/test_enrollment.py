@@ -150,7 +150,7 @@ def test_a_short_token_does_not_release_the_key(founder: Machine) -> None:
     service = EnrollmentService(str(founder.certs))
     service.token = ClusterToken.parse("guessable")
     request = enrollment.request_frame(service.token, {"kind": enrollment.CA_KEYS_REQUEST})
-    assert b"32 characters" in service.respond(request.encode()) or b""
+    assert b"32 characters" in (service.respond(request.encode()) or b"")
 
 
 def test_the_key_of_an_operators_ca_is_never_served(tmp_path: Path) -> None:
