@@ -1,6 +1,6 @@
 """The change feed of a database: every committed transaction, exactly once and in order.
 
-The leader records changes in a hidden table of the same database (``sqlite/change_log``). Every
+The leader records changes in a hidden table of that database (``sqlite/user/change_log``). Every
 member therefore has the changes as soon as it has the rows, and a client can resume on any member
 from the last position that it received. Nothing is buffered for a client: the next chunk is read
 only after the previous one was sent.

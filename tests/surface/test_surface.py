@@ -111,5 +111,5 @@ def test_a_text_from_the_error_table_must_come_from_a_real_server() -> None:
 
 def test_texts_are_found_where_they_are_written(tmp_path: Path) -> None:
     source = tmp_path / "source.py"
-    source.write_text('A = f"no {x}"\nraise Refused(Code.NOT_FOUND, f"{A} here")\n')
+    source.write_text('A = f"no {x}"\nraise GrpcError(Code.NOT_FOUND, f"{A} here")\n')
     assert list(written_in(source)) == [TEXT]
