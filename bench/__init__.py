@@ -1,1 +1,1 @@
-"""Measures this server side by side with its peers, in interleaved rounds on one machine."""
+"""Benchmarks of this server against etcd and others, in interleaved rounds on one machine."""

@@ -1,13 +1,14 @@
-"""``python -m bench run``: measure three members of this server and of etcd, interleaved.
+"""The command line of the benchmarks, which bench/README.md describes.
 
-``python -m bench growth``: the same with many keys, step by step, and what others notice of it.
-``python -m bench sql``: measure SQL beside plain sqlite3.
-``python -m bench http``: measure SQL over HTTP beside etcd's puts, by h2load.
-``python -m bench transfers``: move a gigabyte in and out, and see how long others wait.
-``python -m bench rewind``: measure point-in-time recovery of a gigabyte from a bucket.
-``python -m bench links``: measure puts with members apart, and with 1 to 7 of them.
-``python -m bench fast-paths``: measure how much CPU time each fast path saves.
-``python -m bench calls``: count the calls of the product's functions from a request to its answer.
+- ``run``: throughput and cost of three members of this server and of etcd, interleaved.
+- ``growth``: operations on many keys, and their effect on concurrent small requests.
+- ``sql``: SQL throughput compared with plain sqlite3.
+- ``http``: SQL over HTTP compared with etcd's puts, under h2load.
+- ``transfers``: moving a gigabyte in and out, and the latency of concurrent requests.
+- ``rewind``: point-in-time recovery of a gigabyte from a bucket.
+- ``links``: put latency over slow links, and with 1 to 7 members.
+- ``fast-paths``: the CPU time that each fast path saves.
+- ``calls``: the number of function calls between a request and its response.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def heading(settings: str) -> Result:
     return {
         "when": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
         "machine": f"{os.cpu_count()} cores, Linux {platform.release()}, loopback",
-        # Where things lie on this machine is nobody's business; their last names tell enough.
+        # Strip directories, so that a report does not contain paths of this machine.
         "command": "python -m bench " + re.sub(r"/\S*/", "", " ".join(sys.argv[1:])),
         "settings": settings,
         "failed": [],
@@ -81,7 +82,7 @@ def empty_results(arguments: argparse.Namespace, titles: dict[str, str]) -> Resu
 
 
 def measure(arguments: argparse.Namespace, chosen: list[Product], results: Result) -> None:
-    """Run the chosen scenarios; products alternate, the first one changing each round."""
+    """Run the chosen scenarios. The order of the products is reversed every other round."""
     only = arguments.only.split(",")
     began = time.monotonic()
     for number in range(arguments.rounds):
@@ -107,7 +108,7 @@ def widths(arguments: argparse.Namespace) -> tuple[int, ...]:
 def measure_round(
     product: Product, number: int, only: list[str], arguments: argparse.Namespace, results: Result
 ) -> None:
-    """Measure one product once and add what was found to the results."""
+    """Measure one product once and add the measurements to ``results``."""
     plan = Plan(
         generators=tuple(LOADED[name] for name in LOADED if name in only),
         concurrencies=widths(arguments),
@@ -143,7 +144,7 @@ def measure_pysyncobj_too(arguments: argparse.Namespace, results: Result) -> Non
 
 
 def guarded(name: str, what: str, results: Result, work: Callable[[], None]) -> None:
-    """Do a piece of work; note its failure and go on with the rest."""
+    """Run ``work``; record a failure in ``results`` instead of aborting the benchmark."""
     try:
         work()
     except FAILURES as error:
@@ -153,7 +154,7 @@ def guarded(name: str, what: str, results: Result, work: Callable[[], None]) -> 
 
 
 def write_report(results: Result, folder: Path) -> None:
-    """Write JSON, Markdown and plots, and print the Markdown."""
+    """Write the results as JSON, Markdown and plots, and print the Markdown."""
     folder.mkdir(parents=True, exist_ok=True)
     stem = results["when"].replace(" UTC", "").replace(":", "").replace(" ", "-")
     if "rows_per_s" in results:
@@ -204,7 +205,7 @@ def run(arguments: argparse.Namespace) -> int:
     results = empty_results(arguments, products.titles(chosen))
     try:
         measure(arguments, chosen, results)
-    finally:  # a run that is broken off shows what it had
+    finally:  # an interrupted run still reports its partial results
         write_report(results, arguments.out)
     return 1 if failures(results) else 0
 

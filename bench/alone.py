@@ -1,7 +1,7 @@
-"""What SQLite alone needs for a long list and for a checksum, without a server around it.
+"""The CPU time that SQLite alone needs to list or hash all keys: a lower bound for the server.
 
-Keys lie in the store's own tables, in a file that the system has in its memory. SQLite reads it by
-itself: no checksums of pages, no log, no Python for a page. No server takes less.
+The keys are in the store's own schema, in a file that is in the OS page cache. SQLite reads the
+file directly, without page checksums, a Raft log or any Python code per page.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from dqlite_py.kv import bulk_encoding, store
 
 ROUNDS: Final = 5
 TOGETHER: Final = 512
-CACHE_KB: Final = 2000  # as a reader has
+CACHE_KB: Final = 2000  # the same as a reader connection of the server
 
 
 def fill(connection: apsw.Connection, keys: int) -> None:
-    """Put every key twice, in an order of its own."""
+    """Put every key twice, in random order."""
     store.create_tables(connection)
     numbers, revision = list(range(keys)), store.FIRST_REVISION
     with connection:
@@ -42,11 +42,14 @@ _INSERT: Final = "INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)"
 
 
 def pieces(connection: apsw.Connection) -> Iterator[int]:
-    """Read the list in order, encoded as it leaves; yield the keys of each piece."""
+    """Read and encode all keys in key order; yield the number of keys in each batch."""
     start = key(0)
     while True:
         found = bulk_encoding.encode_range(
-            *(connection, start, store.OPEN_RANGE_END, store.UNBOUNDED_ID),
+            connection,
+            start,
+            store.OPEN_RANGE_END,
+            store.UNBOUNDED_ID,
             limit=TOGETHER,
             max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
         )
@@ -58,11 +61,13 @@ def pieces(connection: apsw.Connection) -> Iterator[int]:
 
 
 def history(connection: apsw.Connection) -> Iterator[int]:
-    """Read every change in order, encoded for the checksum; yield how many each piece has."""
+    """Read and encode the whole history as HashKV does; yield the number of rows in each batch."""
     start = 0
     while start < store.UNBOUNDED_ID:
         found = bulk_encoding.encode_rows_for_hash(
-            *(connection, start, store.UNBOUNDED_ID),
+            connection,
+            start,
+            store.UNBOUNDED_ID,
             limit=2 * TOGETHER,
             max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
         )
@@ -72,7 +77,7 @@ def history(connection: apsw.Connection) -> Iterator[int]:
 
 
 def quickest_us(work: Callable[[], object], calls: int) -> float:
-    """Return the processor time of one of so many calls, in the quickest round."""
+    """Return the CPU microseconds of ``work``, divided by ``calls``, in the fastest round."""
     rounds = []
     for _ in range(ROUNDS):
         began_s = time.process_time()

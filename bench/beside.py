@@ -1,8 +1,8 @@
-"""A client with small calls, to see what it notices of others' large ones.
+"""A probe that measures the latency of small requests while another client does heavy work.
 
-``python -m bench.beside HOST:PORT`` obeys two lines on standard input: "go" begins, "stop" ends and
-prints how long the calls took. It asks one key and puts one, each on a connection of its own and
-with a pause after every answer.
+``python -m bench.latency_probe HOST:PORT`` reads commands from standard input: "go" starts
+measuring, and "stop" ends it and prints the latencies. The probe reads one key and puts one key, on
+separate connections, and pauses after every response.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ STOPPED_S = LONGEST_CALL_S + 30.0
 
 
 class Asking:
-    """One kind of call, again and again on a thread of its own while ``going`` is set."""
+    """A thread that repeats one kind of call and records its latencies while ``active`` is set."""
 
     def __init__(self, endpoint: str, kind: str) -> None:
         self.taken_s: list[float] = []
@@ -48,7 +48,8 @@ class Asking:
             self.resting.clear()
             try:
                 with Caller(self._endpoint, LONGEST_CALL_S) as caller:
-                    caller.call(METHODS[self._kind], body)  # connects
+                    # unmeasured, because it completes the connection setup.
+                    caller.call(METHODS[self._kind], body)
                     while self.going.is_set():
                         began_s = time.perf_counter()
                         caller.call(METHODS[self._kind], body)
@@ -60,7 +61,7 @@ class Asking:
 
 
 def main() -> None:
-    """Serve the process that started this one."""
+    """Execute the "go" and "stop" commands that the parent process writes to standard input."""
     gc.disable()
     asking = {kind: Asking(sys.argv[1], kind) for kind in KINDS}
     began_s = 0.0
@@ -82,7 +83,7 @@ def main() -> None:
 
 
 class Beside:
-    """Such a client in a process of its own, for a member at ``endpoint``."""
+    """Runs the latency probe in a subprocess, against the member at ``endpoint``."""
 
     def __init__(self, endpoint: str) -> None:
         self._process = subprocess.Popen(
@@ -97,7 +98,7 @@ class Beside:
         return self._process.pid
 
     def during(self, work: Callable[[], Any]) -> dict[str, Any]:
-        """Return how long the small calls took while ``work`` was done."""
+        """Run ``work`` and return the latencies that the probe measured meanwhile."""
         self._say("go\n")
         try:
             work()
@@ -113,7 +114,7 @@ class Beside:
         self._process.stdin.flush()
 
     def close(self) -> None:
-        """End the process."""
+        """Kill the probe's process."""
         self._process.kill()
         self._process.communicate()
 

@@ -1,6 +1,7 @@
-"""A client with one call at a time, which counts large answers instead of keeping them.
+"""A minimal blocking gRPC client that counts the bytes of large responses without keeping them.
 
-So a list of a gigabyte costs it no memory and hardly a processor, whatever server sends it.
+Receiving a gigabyte therefore costs it no memory and very little CPU time, whichever server sends
+it.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ from bench.wire import (
 
 READ_BYTES = 1 << 20
 KEPT_BYTES = 1 << 16
-WINDOW_OPENED_BYTES = 1 << 26  # after so many taken
+WINDOW_OPENED_BYTES = 1 << 26  # send a WINDOW_UPDATE after receiving this much
 PREFIX_BYTES = 5
 
 
 class Answered(NamedTuple):
-    """What came: bytes and number of messages, and the first message if all is small."""
+    """The size and message count of a response, and its first message if the response is small."""
 
     size_bytes: int
     messages: int
@@ -44,7 +45,7 @@ class Answered(NamedTuple):
 
 
 class Caller:
-    """One connection to one member; not safe to share between threads."""
+    """One HTTP/2 connection to a member, with one call at a time. It is not thread-safe."""
 
     def __init__(self, endpoint: str, timeout_s: float) -> None:
         host, port = endpoint.rsplit(":", 1)
@@ -65,14 +66,14 @@ class Caller:
         self.close()
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._arriving.close()
         self._socket.close()
 
     def call(self, path: str, request: bytes) -> Answered:
-        """Send a small request and take the whole answer, of one message or a stream of them.
+        """Send a small request and read the complete response, unary or streaming.
 
-        Raises CannotMeasure if the server answers with an error, or with less than it announced.
+        Raises CannotMeasure if the server returns an error or a truncated message.
         """
         stream, self._next_stream = self._next_stream, self._next_stream + 2
         head = frame(HEADERS, END_HEADERS, stream, header_block(path, self._endpoint))
@@ -93,7 +94,7 @@ class Caller:
         return Answered(size_bytes, messages, bytes(kept[PREFIX_BYTES:]))
 
     def _frame(self) -> tuple[int, int, bytes]:
-        """Return the next frame; what the connection itself needs is answered."""
+        """Read the next frame, and send any acknowledgement or window update that it requires."""
         head = self._arriving.read(FRAME_HEADER_BYTES)
         if len(head) < FRAME_HEADER_BYTES:
             raise CannotMeasure(f"{self._endpoint} closed the connection")
@@ -113,9 +114,10 @@ class Caller:
 
 
 def _walk(payload: bytes, messages: int, missing_bytes: int) -> tuple[int, int]:
-    """Count the messages that begin in ``payload``, and what the last one still lacks.
+    """Return the updated message count, and the bytes still missing from the last message.
 
-    A server that cuts a prefix in two is not understood; those measured here do not.
+    A length prefix that is split across frames is not supported; the measured servers never send
+    one.
     """
     at = missing_bytes
     while at < len(payload):

@@ -1,9 +1,9 @@
-"""``python -m bench calls``: how long the ways through the product's code are, in calls.
+"""``python -m bench calls``: the number of Python function calls that each kind of request needs.
 
-Three members run in this process. A profile hook notes every call of the product's own functions
-from a request to its answer; of several repetitions the quietest counts, so that timers and
-heartbeats are left out as far as they can be. A jump is a call into another file than its caller's.
-``--way put`` prints the calls of a way, one a line, indented by depth.
+Three members run in this process, and a profile hook records every call of a product function
+between a request and its response. The repetition with the fewest calls is reported, to exclude
+timers and heartbeats as far as possible. A jump is a call from one file into another. ``--way put``
+prints the calls of one request, indented by depth.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dqlite_py.pb import rpc_pb2
 PRODUCT: Final = "/dqlite_py/"
 GENERATED: Final = "/dqlite_py/pb/"
 REPETITIONS: Final = 40
-PAUSE_S: Final = 0.03  # between repetitions: what one left to do must not count for the next
+PAUSE_S: Final = 0.03  # between repetitions, so that leftover work does not count for the next one
 START_S: Final = 60.0
 CLIENT: Final = "client"
 
@@ -45,7 +45,7 @@ class Way:
 
 
 class Recorder:
-    """Notes the calls of all threads that began after it, while it is told to."""
+    """Records the product's function calls on all threads started while it is installed."""
 
     def __init__(self, repetitions: int) -> None:
         self._repetitions = repetitions
@@ -54,7 +54,7 @@ class Recorder:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Hook every new thread, and name it after the member whose thread starts it."""
+        """Install the profile hook on new threads, and tag each with the member that starts it."""
         start = self._start
 
         def begin(thread: threading.Thread) -> None:
@@ -84,7 +84,7 @@ class Recorder:
         way.jumps += caller != file
 
     def record(self, request: Callable[[], object]) -> dict[str, Way]:
-        """Return the calls that members, and the client in this thread, made for ``request``."""
+        """Run ``request`` and return the calls of each member and of the client on this thread."""
         found: dict[str, Way] = {}
         self._ways = found
         sys.setprofile(self._seen)
@@ -96,7 +96,7 @@ class Recorder:
         return found
 
     def quietest(self, request: Callable[[], object]) -> dict[str, Way]:
-        """Return for each member its shortest way of several."""
+        """Repeat ``request`` and return the shortest trace of each member."""
         best: dict[str, Way] = {}
         for _ in range(self._repetitions):
             time.sleep(PAUSE_S)
@@ -107,7 +107,7 @@ class Recorder:
 
 
 def _depth(frame: FrameType) -> tuple[int, str]:
-    """Return how many of the product's calls lie above ``frame``, and the file of the nearest."""
+    """Return the number of product frames above ``frame``, and the file of the nearest one."""
     depth, nearest = 0, ""
     above = frame.f_back
     while above is not None:
@@ -132,7 +132,7 @@ def free_urls(count: int) -> list[str]:
 
 
 class Site:
-    """Three members in this process, and the ways that are recorded on them."""
+    """Three members in this process, with methods that trace one kind of request each."""
 
     def __init__(self, stack: ExitStack, recorder: Recorder) -> None:
         self.recorder = recorder
@@ -167,7 +167,7 @@ class Site:
             raise TimeoutError("a member is not ready")
 
     def put(self, member: int) -> dict[str, Way]:
-        """Put to one of the members; the first leads."""
+        """Trace a put to the member with this index; member 0 is the leader."""
         put = self.channels[member].unary_unary(
             "/etcdserverpb.KV/Put",
             request_serializer=rpc_pb2.PutRequest.SerializeToString,
@@ -177,7 +177,7 @@ class Site:
         return self.recorder.quietest(lambda: put(request))
 
     def txn(self) -> dict[str, Way]:
-        """Update a key as kube-apiserver does."""
+        """Trace the transaction with which kube-apiserver updates a key."""
         txn = self.channels[0].unary_unary(
             "/etcdserverpb.KV/Txn",
             request_serializer=rpc_pb2.TxnRequest.SerializeToString,
@@ -204,7 +204,7 @@ class Site:
         return self.recorder.quietest(update)
 
     def read(self) -> dict[str, Way]:
-        """Read one key, linearizable."""
+        """Trace a linearizable read of one key."""
         read = self.channels[0].unary_unary(
             "/etcdserverpb.KV/Range",
             request_serializer=rpc_pb2.RangeRequest.SerializeToString,
@@ -214,7 +214,7 @@ class Site:
         return self.recorder.quietest(lambda: read(request))
 
     def insert(self) -> dict[str, Way]:
-        """Insert a row by the SQL driver."""
+        """Trace an INSERT through the SQL driver."""
         url = self.clients[0].replace("http://", "dqlite://") + "/calls"
         with dqlite_py.connect(url, create=True, autocommit=True) as connection:
             connection.execute("CREATE TABLE one (a INTEGER PRIMARY KEY, b TEXT)")
@@ -223,7 +223,7 @@ class Site:
             )
 
     def event(self) -> dict[str, Way]:
-        """Watch on a follower what is put to the leader, with what the put itself costs there."""
+        """Trace a put to the leader together with its watch event on a follower."""
         watch = self.channels[1].stream_stream(
             "/etcdserverpb.Watch/Watch",
             request_serializer=rpc_pb2.WatchRequest.SerializeToString,
@@ -253,7 +253,7 @@ class Site:
 
 
 def rows(site: Site) -> Iterator[tuple[str, str, Way]]:
-    """Yield the name of each way, who went it, and its calls."""
+    """Yield the name of each traced request, the role of the member, and the trace."""
     put = site.put(0)
     yield "put", "leader", put["n1"]
     yield "put", "a follower", min(put["n2"], put["n3"], key=lambda way: len(way.calls))
@@ -279,12 +279,12 @@ def table(found: list[tuple[str, str, Way]]) -> str:
 
 
 def tree(way: Way) -> str:
-    """Return the calls in order, indented; work of another thread begins at the margin again."""
+    """Format the calls in order, indented by depth. Each thread starts again at the margin."""
     return "\n".join(f"{'  ' * depth}{name}  [{file}]" for depth, file, name in way.calls)
 
 
 def measured(way: str = "", repetitions: int = REPETITIONS) -> str:
-    """Return the table of all ways, after the calls of the one that is named ``way``."""
+    """Return the table of all traces, preceded by the call tree of the request named ``way``."""
     recorder = Recorder(repetitions)
     with recorder.installed(), ExitStack() as stack:
         found = list(rows(Site(stack, recorder)))

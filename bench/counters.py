@@ -1,12 +1,12 @@
-"""What a load costs three members, counted by the kernel and alike for every product.
+"""The resource cost of a load on three members, from kernel counters and equal for all products.
 
-- Processor: user and system time of each member, from /proc/PID/stat.
-- Disk: sectors written to the device of the data directories, from /proc/diskstats. It counts the
-  whole device, file system's journal included, so nothing else may write meanwhile. Dirty pages
-  are written out before each reading, lest what one load leaves behind is counted for the next.
-- Peers: TCP payload bytes (TCP_INFO's bytes_sent, read with ``ss``) of the sockets on the peer
-  ports, without TCP and IP headers.
-- Others: what the rest of the machine used of the processor, which tells how far to trust a run.
+- CPU: user and system time of each member, from /proc/PID/stat.
+- Disk: sectors written to the device of the data directories, from /proc/diskstats. This counts the
+  whole device, including the file system's journal, so nothing else may write meanwhile. Dirty
+  pages are flushed before each reading, so that they do not count for the next load.
+- Peers: TCP payload bytes sent on the peer ports (``bytes_sent`` of TCP_INFO, read with ``ss``),
+  without TCP and IP headers.
+- Other processes: their share of the CPU, which shows how far a run can be trusted.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from bench.wire import WRITES
 from tests.kit.processes import Cluster, ServerProcess
 
 SECTOR_BYTES = 512
-SECTORS_WRITTEN_COLUMN = 9  # after major, minor, name: the seventh figure
+SECTORS_WRITTEN_COLUMN = 9  # the seventh counter after major, minor and name
 SS_TIMEOUT_S = 20.0
 
 
 @dataclass(frozen=True)
 class Socket:
-    """One end of a TCP connection between peers, and what it has sent so far."""
+    """One end of a TCP connection between peers, and the bytes that it has sent so far."""
 
     ends: tuple[str, str]
     inode: int
@@ -44,7 +44,7 @@ class Socket:
 
 @dataclass(frozen=True)
 class Reading:
-    """The counters at one moment."""
+    """The values of all counters at one moment."""
 
     at_s: float
     members_cpu_s: float
@@ -58,7 +58,7 @@ class Reading:
 
 
 def peer_sockets(text: str) -> list[Socket]:
-    """Return the sockets in the output of ``ss -tineH``: two lines each, figures on the second."""
+    """Parse the output of ``ss -tineH``, which has two lines per socket."""
     sockets = []
     lines = iter(text.splitlines())
     for line in lines:
@@ -97,7 +97,7 @@ def socket_inodes(pid: int) -> frozenset[int]:
 
 
 def disk_bytes_written(table: str, device: int) -> int | None:
-    """Return the bytes written to a device, given /proc/diskstats; None if it is not there."""
+    """Return the bytes written to a device according to /proc/diskstats, or None if unlisted."""
     wanted = [str(os.major(device)), str(os.minor(device))]
     for line in table.splitlines():
         columns = line.split()
@@ -107,14 +107,14 @@ def disk_bytes_written(table: str, device: int) -> int | None:
 
 
 def machine_cpu_s() -> float:
-    """Return the processor seconds all processes together have used since boot."""
+    """Return the CPU seconds that all processes together have used since boot."""
     line = Path("/proc/stat").read_text().splitlines()[0].split()[1:9]
     user, nice, system, _idle, _waiting, interrupts, softirq, _stolen = map(int, line)
     return (user + nice + system + interrupts + softirq) / TICKS_PER_S
 
 
 def own_cpu_s() -> float:
-    """Return the processor seconds of this process and the load generators that have ended."""
+    """Return the CPU seconds of this process and of the load generators that have exited."""
     total = 0.0
     for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN):
         usage = resource.getrusage(who)
@@ -123,7 +123,7 @@ def own_cpu_s() -> float:
 
 
 def read(cluster: Cluster, leader: ServerProcess) -> Reading:
-    """Read all counters; what is still to be written is written before the disk's is read."""
+    """Read all counters. Dirty pages are flushed before the disk counter is read."""
     at_s, pids = time.monotonic(), list(cluster.pids().values())
     spent = sum(cpu_s(pid) for pid in pids), cpu_s(leader.pid), machine_cpu_s(), own_cpu_s()
     revision = leader.client.revision(timeout_s=10.0)
@@ -144,9 +144,9 @@ def read(cluster: Cluster, leader: ServerProcess) -> Reading:
 
 
 def peer_bytes(before: Reading, after: Reading) -> tuple[int, int, int]:
-    """Return bytes sent by everybody, by the leader, and the connections' ends that are gone.
+    """Return the bytes sent by all members, those sent by the leader, and the closed sockets.
 
-    What an end sent between the first reading and its closing is not known, hence the third.
+    The count of closed sockets matters because the bytes that they sent before closing are unknown.
     """
     everybody = leader = 0
     for key, socket in after.peers.items():
@@ -160,11 +160,10 @@ def peer_bytes(before: Reading, after: Reading) -> tuple[int, int, int]:
 def costs(
     before: Reading, after: Reading, calls: int, kind: str, pids: Sequence[int]
 ) -> dict[str, Any]:
-    """Return the costs between two readings, per call; the unit of each is in its name.
+    """Return the cost per call between two readings. Each key of the result names its unit.
 
-    ``calls`` is what the generator saw answered. For writes the store's revision is the judge: it
-    counts those that were under way at the end as well, and a put that was refused does not move
-    it.
+    ``calls`` is the number of responses that the generator saw. Writes are counted by the store's
+    revision instead, which includes those in flight at the end and excludes refused ones.
     """
     done = after.revision - before.revision if kind in WRITES else calls
     if done <= 0:

@@ -1,6 +1,6 @@
-"""``python -m bench.databases``: what an insert costs the leader, in one database and in several.
+"""``python -m bench.databases``: the CPU cost of an insert with one database and with several.
 
-Processor time is counted, not time, so a machine that does other work changes little.
+CPU time is measured rather than wall time, so other work on the machine has little effect.
 """
 
 from __future__ import annotations
@@ -17,31 +17,32 @@ from bench.measure import cpu_s
 from tests.kit.processes import Cluster
 
 COUNTS = (1, 2, 8)
-PROGRAMS = 2  # processes, so that they are not what is slow
-THREADS = 16  # of each
+PROGRAMS = 2  # client processes, so that the clients are not the bottleneck
+THREADS = 16  # per client process
 SECONDS = 4.0
 TABLE = "CREATE TABLE IF NOT EXISTS item(id INTEGER PRIMARY KEY, text)"
 
 
 def insert(url: str, seconds: float) -> int:
-    """Insert rows one by one, each a transaction; return how many."""
+    """Insert rows for ``seconds``, one per transaction, and return their number."""
     done, ends_s = 0, time.monotonic() + seconds
     with closing(dqlite_py.connect(url, isolation_level=None)) as connection:
-        while not done or time.monotonic() < ends_s:  # connecting may take all the time
+        # Insert at least one row, even if connecting used up the time.
+        while not done or time.monotonic() < ends_s:
             connection.execute("INSERT INTO item(text) VALUES(?)", ("v" * 100,))
             done += 1
     return done
 
 
 def insert_everywhere(urls: Sequence[str], seconds: float) -> int:
-    """Insert with all threads of a program, in turn in one of the databases each."""
+    """Insert from several threads, which are assigned to the databases round-robin."""
     with ThreadPoolExecutor(THREADS) as pool:
         turns = [urls[number % len(urls)] for number in range(THREADS)]
         return sum(pool.map(insert, turns, [seconds] * THREADS))
 
 
 def measure(cluster: Cluster, count: int, seconds: float) -> dict[str, float]:
-    """Return inserts a second, and µs of processor that each costs the leader and a follower."""
+    """Return inserts per second, and the CPU µs per insert on the leader and on a follower."""
     hosts = ",".join(one.removeprefix("http://") for one in cluster.endpoints)
     urls = [f"dqlite://{hosts}/bench{number}?create=true" for number in range(count)]
     for url in urls:
@@ -63,7 +64,7 @@ def measure(cluster: Cluster, count: int, seconds: float) -> dict[str, float]:
 
 def main() -> None:
     """Print a line for each number of databases."""
-    if len(sys.argv) > 1:  # one of the programs
+    if len(sys.argv) > 1:  # this is a client process
         print(insert_everywhere(sys.argv[2:], float(sys.argv[1])))
         return
     with Cluster() as cluster:

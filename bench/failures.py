@@ -1,7 +1,7 @@
-"""What a bench raises instead of giving a figure."""
+"""The error that a benchmark raises when it cannot produce a measurement."""
 
 from __future__ import annotations
 
 
 class CannotMeasure(Exception):
-    """A tool is missing, a server failed, or a load was not answered; the text says which."""
+    """A tool is missing, a server failed, or a load got no responses; the message says which."""

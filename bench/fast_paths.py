@@ -318,7 +318,7 @@ def _table_row(row: Result) -> str:
 
 
 def markdown(results: Result) -> str:
-    """Return the report of a run."""
+    """Format the results as a Markdown report."""
     lines = [
         f"# Fast paths, {results['when']}",
         "",

@@ -1,9 +1,8 @@
-"""Load from h2load (Debian's nghttp2-client), which sends the same body with every request.
+"""Load generation with h2load (Debian's nghttp2-client), which repeats one request body.
 
-So it puts one key again and again, or reads that one key; ``bench.load`` is the generator that
-rotates keys and values. h2load takes an HTTP status of 200 for success and never looks at
-gRPC's, so the answers are counted by other means: puts by the store's revision, reads by the
-bytes of their answers.
+It therefore puts or reads a single key, whereas ``bench.load`` rotates keys and values. h2load
+treats HTTP status 200 as success and ignores the gRPC status, so successes are counted separately:
+puts by the store's revision, and reads by the bytes received.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ from bench.wire import METHODS, VALUE_BYTES, prefixed, request
 from tests.kit.processes import ServerProcess
 
 ONE_KEY = b"bench/one-key"
-IN_MEMORY = Path("/dev/shm")  # its logs must not be counted among the bytes written to disk
+IN_MEMORY = Path("/dev/shm")  # h2load's logs must not count as bytes written to disk
 GRACE_S = 30.0
 GRPC_PREFIX_BYTES = 5
 
 
 @dataclass(frozen=True)
 class Seen:
-    """The figures of one h2load process."""
+    """The measurements of one h2load process."""
 
     seconds: float
     done: int
@@ -42,9 +41,9 @@ class Seen:
 
 
 def parsed(output: str, log: str) -> Seen:
-    """Return the figures in what h2load printed and logged; raise CannotMeasure if there are none.
+    """Parse h2load's output and log file. Raises CannotMeasure if the output has no result.
 
-    The log's lines are: start in us since 1970, HTTP status, us to the end of the answer.
+    Each log line has the start in µs since 1970, the HTTP status, and the latency in µs.
     """
     finished = re.search(r"finished in ([\d.]+)(us|ms|s|m|h)\b", output)
     requests = re.search(r"requests: \d+ total, \d+ started, (\d+) done, (\d+) succeeded", output)
@@ -65,7 +64,7 @@ def parsed(output: str, log: str) -> Seen:
 def command(
     member: ServerProcess, kind: str, streams: int, seconds: float, scratch: Path
 ) -> list[str]:
-    """Return h2load's command line: one connection, ``streams`` requests under way on it."""
+    """Return h2load's command line for one connection with ``streams`` requests in flight."""
     return [
         "h2load",
         "--clients=1",
@@ -80,7 +79,7 @@ def command(
 
 
 def unanswered(member: ServerProcess, kind: str, message: bytes, seen: Seen) -> int:
-    """Return how many reads brought no value, judged by the bytes that arrived altogether."""
+    """Return the number of failed requests. For reads it is derived from the bytes received."""
     if kind == "put":
         return seen.not_2xx
     answer_bytes = GRPC_PREFIX_BYTES + len(member.client.raw(METHODS[kind], message))
@@ -90,7 +89,7 @@ def unanswered(member: ServerProcess, kind: str, message: bytes, seen: Seen) -> 
 def run(
     members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float
 ) -> dict[str, Any]:
-    """Put ``concurrency`` streams on the members, one h2load process each, and merge the figures.
+    """Spread ``concurrency`` streams over the members, one h2load each, and merge the results.
 
     Raises CannotMeasure if h2load is missing or fails.
     """

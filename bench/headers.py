@@ -1,4 +1,4 @@
-"""``python -m bench.headers``: CPU per header block, our decoder beside the PyPI library hpack."""
+"""``python -m bench.headers``: CPU time per header block of our decoder and of PyPI's hpack."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROUNDS = 7
 Fields = list[tuple[bytes, bytes]]
 Decode = Callable[[bytes], object]
 
-# What etcdctl 3.5.1 was seen to send for a call with a deadline, in its order.
+# The headers that etcdctl 3.5.1 sends for a call with a deadline, in its order.
 GO_BEFORE_TIMEOUT: Fields = [
     (b":method", b"POST"),
     (b":scheme", b"http"),
@@ -32,22 +32,22 @@ GO_AFTER_TIMEOUT: Fields = [(b"client-api-version", b"3.5")]
 
 
 def repeated() -> list[bytes]:
-    """Return a connection's blocks when all calls are alike: after the first, indices only."""
+    """Return the header blocks of identical calls; after the first they contain only indices."""
     encoder = hpack.Encoder()
     fields = GO_BEFORE_TIMEOUT + GO_AFTER_TIMEOUT
     return [encoder.encode(fields) for _ in range(BLOCKS)]
 
 
 def literals() -> list[bytes]:
-    """Return the blocks of a client that uses no dynamic table."""
+    """Return the header blocks of a client that does not use the dynamic table."""
     return [header_block("/etcdserverpb.KV/Put", "127.0.0.1:2379")] * BLOCKS
 
 
 def deadlines() -> list[bytes]:
-    """Return a connection's blocks when every call has another grpc-timeout.
+    """Return the header blocks of calls that each have a different grpc-timeout.
 
-    Like grpc-go's encoder, the library's makes an entry of each, which renumbers the others and
-    evicts the oldest once 4096 bytes are full.
+    Like grpc-go, the library adds each timeout to the dynamic table, which renumbers the other
+    entries and evicts the oldest once the table has 4096 bytes.
     """
     encoder, draw = hpack.Encoder(), random.Random(1)
     timeouts = (b"%du" % draw.randrange(4_990_000, 5_000_000) for _ in range(BLOCKS))

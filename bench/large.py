@@ -1,7 +1,7 @@
-"""A large database's way through three servers, and how much memory each takes for it.
+"""A benchmark of moving a large SQLite database into three servers, with the memory it takes.
 
-Dumped by sqlite3, loaded, migrated and read: what a move from a file to a cluster is made of.
-Beside it a client of etcd writes all the time, for nobody else should notice much.
+The database is dumped with sqlite3, loaded, migrated and read back. An etcd client writes
+throughout, to show the effect on other clients' latency.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PUT_EVERY_S: Final = 0.05
 
 
 def fill(path: Path, size_bytes: int) -> int:
-    """Make a database of sqlite3 of about this size; return how many rows it has."""
+    """Create an sqlite3 database of about ``size_bytes`` and return its number of rows."""
     rng = random.Random(1)
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE item(id INTEGER PRIMARY KEY, name, gone, number, body)")
@@ -49,7 +49,7 @@ def fill(path: Path, size_bytes: int) -> int:
 
 
 class Beside:
-    """A client of etcd's that writes a key all the time."""
+    """A thread that puts one etcd key periodically and records the latencies."""
 
     def __init__(self, leader: ServerProcess) -> None:
         self._client = leader.client
@@ -78,10 +78,10 @@ class Beside:
 
 
 def measure(size_bytes: int, say: Callable[[str], None], directory: Path) -> list[dict[str, Any]]:
-    """Take a database of ``size_bytes`` through a cluster; return what each step took."""
+    """Load, migrate and read a database of ``size_bytes``; return each step's measurements."""
     source, found = directory / "old.db", []
     rows = fill(source, size_bytes)
-    options = Options(  # on one machine all are slow at once
+    options = Options(  # long timeouts, because all members share one machine
         heartbeat_ms=300, election_ms=3000, extra=("--sql-statement-timeout=30m",)
     )
     with Cluster(size=3, directory=directory / "cluster", options=options) as cluster:
@@ -95,7 +95,7 @@ def measure(size_bytes: int, say: Callable[[str], None], directory: Path) -> lis
             for server in cluster.running():
                 forget_peak(server.pid)
             before, began_s = len(beside.taken_s), time.monotonic()
-            done = subprocess.run(  # a pipe, as people type it
+            done = subprocess.run(  # a shell pipeline, as a user would type it
                 command, shell=True, capture_output=True, timeout=MEASURED_S, check=False
             )
             taken_s = time.monotonic() - began_s
@@ -125,7 +125,7 @@ def measure(size_bytes: int, say: Callable[[str], None], directory: Path) -> lis
 
 
 def main() -> None:
-    """Measure with as many MB as the command line says."""
+    """Run the benchmark with the size in MB that the command line gives."""
     megabytes = int(sys.argv[1]) if len(sys.argv) > 1 else 500
     with TemporaryDirectory(prefix="dqlite-large-") as directory:
         measure(megabytes << 20, lambda text: print(text, flush=True), Path(directory))

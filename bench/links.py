@@ -1,7 +1,7 @@
-"""``python -m bench links``: puts on members that are a distance apart, and on more members.
+"""``python -m bench links``: put performance with network latency, and with more members.
 
-Each member has a machine of its own. The load runs beside the leader, as a site's own clients do,
-and only what members tell each other takes the given time.
+Each member has its own network namespace. The load runs in the leader's namespace, like a site's
+local clients, so only the traffic between members is delayed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Say = Callable[[str], None]
 Result = dict[str, Any]
 
 WIDTHS: Final = (1, 64)
-DISTANT: Final = 3  # members, when the distance is what changes
+DISTANT: Final = 3  # the cluster size at which the round-trip time is varied
 ELECTION_TIMEOUT_S: Final = 60.0
 _REPOSITORY: Final = Path(__file__).parents[1]
 _LEADS: Final = "etcd_server_is_leader 1"
@@ -43,7 +43,7 @@ def _serve(machines: Machines) -> None:
 
 
 def _leader(machines: Machines) -> Machine:
-    """Return the machine whose server leads."""
+    """Return the machine whose server is the leader."""
     asked = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:2381/metrics').read())"
     deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
     while time.monotonic() < deadline_s:
@@ -95,7 +95,7 @@ def measure(
     results: Result,
     say: Say,
 ) -> None:
-    """Measure each number of members side by side, and three of them at each distance."""
+    """Measure each cluster size without added latency, and three members at each RTT."""
     if missing := why_no_machines() or why_no_slow_links():
         raise CannotMeasure(missing)
     for count in members:
@@ -112,10 +112,10 @@ def measure(
 
 # --- the report -----------------------------------------------------------------------------------
 def markdown(results: Result) -> str:
-    """Return the report: the best of all rounds, beside what the model says of one put.
+    """Format the best of all rounds as a report, with the latency that a simple model predicts.
 
-    Whatever else the machine does only adds time, so the fastest put and the best round are the
-    nearest to the truth.
+    The model is the latency without delay plus one round trip. Other work on the machine can only
+    add time, so the fastest put and the best round are the most accurate.
     """
     points: dict[tuple[int, float], list[Result]] = {}
     for point in results["links"]:
@@ -139,7 +139,9 @@ def markdown(results: Result) -> str:
         key = count, round_trip_ms
         model_ms = put_ms((count, 0)) + round_trip_ms
         cells = [
-            *(f"{count}", f"{round_trip_ms:g}", f"{put_ms(key):.1f}"),
+            f"{count}",
+            f"{round_trip_ms:g}",
+            f"{put_ms(key):.1f}",
             f"{model_ms:.1f}",
             *(f"{per_s(key, width):,.0f}" for width in WIDTHS),
         ]

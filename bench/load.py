@@ -1,8 +1,8 @@
-"""A closed-loop load generator for unary gRPC calls, lean enough not to be the bottleneck.
+"""A closed-loop load generator for unary gRPC calls, cheap enough not to be the bottleneck.
 
-It speaks HTTP/2 with prior knowledge and writes header blocks made once, so a request costs it a
-few microseconds. It runs in a process of its own: ``python -m bench.load --help``. A call counts
-as done when its stream ends after a message; trailers alone are an error.
+It speaks HTTP/2 with prior knowledge and reuses precomputed header blocks, so a request costs it a
+few microseconds. It runs as a separate process: see ``python -m bench.load --help``. A call
+succeeds if its stream ends after a message; a response with only trailers is an error.
 """
 
 from __future__ import annotations
@@ -48,29 +48,29 @@ from dqlite_py.pb import rpc_pb2 as rpc
 T = TypeVar("T")
 
 LEAST_SEND_WINDOW_BYTES = 1024
-MESSAGE_AT = FRAME_HEADER_BYTES + 5  # behind the head of its frame and gRPC's prefix
+MESSAGE_AT = FRAME_HEADER_BYTES + 5  # offset after the frame header and the gRPC prefix
 TIMEOUT_S = 30.0
-KEYS_A_PAGE = 500  # a caller keeps no larger answers
+KEYS_A_PAGE = 500  # BlockingGrpcClient does not keep larger responses
 
 
 class Requests:
-    """Puts, or reads, of rotating keys."""
+    """Generates puts or reads of rotating keys."""
 
     def __init__(self, kind: str, seed: int) -> None:
         self._kind = kind
         self._pairs = pairs(seed)
 
     def next(self, _stream: int) -> bytes:
-        """Return the request to be sent on a stream."""
+        """Return the serialized request to send on a new stream."""
         return request(self._kind, *next(self._pairs))
 
     def is_good(self, _stream: int, _answer: bytes) -> bool:
-        """Tell whether an answer is what was wanted; one that is no error always is."""
+        """Return whether a response is as expected. For puts and reads, any response is."""
         return True
 
 
 class Updates(Requests):
-    """Transactions that change rotating keys as they were last seen here. Nobody else may."""
+    """Generates compare-and-put transactions on rotating keys that no other client may change."""
 
     def __init__(self, endpoint: str, seed: int) -> None:
         super().__init__("txn", seed)
@@ -78,20 +78,20 @@ class Updates(Requests):
         self._asked: dict[int, bytes] = {}
 
     def next(self, stream: int) -> bytes:
-        """Return the request to be sent on a stream."""
+        """Return a transaction that compares the key's last known mod revision."""
         key, value = next(self._pairs)
         self._asked[stream] = key
         return update(key, value, self._revisions[key])
 
     def is_good(self, stream: int, answer: bytes) -> bool:
-        """Tell whether the key was as it was last seen, and remember how it is now."""
+        """Return whether the transaction succeeded, and record the key's new mod revision."""
         response = rpc.TxnResponse.FromString(answer)
         self._revisions[self._asked.pop(stream)] = response.header.revision
         return response.succeeded
 
 
 def revisions(endpoint: str) -> dict[bytes, int]:
-    """Return at which revision each rotating key was changed last."""
+    """Return the current mod revision of each rotating key."""
     found: dict[bytes, int] = {}
     with Caller(endpoint, TIMEOUT_S) as caller:
         for first in range(0, KEY_COUNT, KEYS_A_PAGE):
@@ -105,7 +105,7 @@ def revisions(endpoint: str) -> dict[bytes, int]:
 
 
 class Connection(asyncio.Protocol):
-    """``width`` calls in flight on one connection, each followed at once by the next."""
+    """A connection that keeps a fixed number of calls in flight, starting one as another ends."""
 
     def __init__(self, block: bytes, requests: Requests, width: int) -> None:
         self._block = block
@@ -131,7 +131,8 @@ class Connection(asyncio.Protocol):
         return len(self._started) + (0 if self.stopping else self._owed)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast("asyncio.Transport", transport)  # uvloop's is no subclass of it
+        # uvloop's transport is not a subclass of asyncio's.
+        transport = cast("asyncio.Transport", transport)
         self._transport = transport
         transport.write(opening() + self._start(self._width))
 
@@ -170,7 +171,7 @@ class Connection(asyncio.Protocol):
             kind, flags = buffer[at + 3], buffer[at + 4]
             stream = int.from_bytes(buffer[at + 5 : at + 9], "big")
             if kind == DATA:
-                # Each answer is one small message, which no server sends in several frames.
+                # Each response is one small message, which no server splits across frames.
                 if self._requests.is_good(stream, buffer[at + MESSAGE_AT : at + 9 + length]):
                     self._answered.add(stream)
                 self._consumed += length
@@ -223,7 +224,7 @@ class Connection(asyncio.Protocol):
 def summary(
     latencies: list[float], errors: int, seconds: float, cpu_s: float | None = None
 ) -> dict[str, Any]:
-    """Return rate and latency figures, times in milliseconds; no latency where nothing was done."""
+    """Return the rate and latency percentiles in milliseconds, which are None without any calls."""
     latencies.sort()
 
     def quantile_ms(share: float) -> float | None:
@@ -269,7 +270,7 @@ async def generate(arguments: argparse.Namespace) -> dict[str, Any]:
         connection.recording = True
     await asyncio.sleep(arguments.seconds)
     for connection in connections:
-        connection.errors += connection.stopping  # the server said GOAWAY
+        connection.errors += connection.stopping  # the server sent GOAWAY
         connection.recording = False
         connection.stopping = True
     seconds, cpu_s = time.perf_counter() - began, time.process_time() - cpu_began
@@ -282,7 +283,7 @@ async def generate(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 def fast_run(work: Coroutine[Any, Any, T]) -> T:
-    """Run a generator's coroutine to its end: on uvloop where there is one, and without gc."""
+    """Run a load generator's coroutine with garbage collection off, on uvloop if available."""
     gc.disable()
     try:
         import uvloop

@@ -1,4 +1,4 @@
-"""What one process costs, read from /proc, and runs of this package's load generators."""
+"""Resource use of processes, read from /proc, and functions that run the load generators."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def rss_mb(pid: int) -> float:
 
 
 def cpu_s(pid: int) -> float:
-    """Return the processor seconds, user and system, a process has used so far."""
+    """Return the CPU seconds, user and system, that a process has used so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
 def idle_cpu_percent(cluster: Cluster, seconds: float) -> list[float]:
-    """Return each member's share of one core, in percent, while nothing is asked of it."""
+    """Return each member's CPU use while idle, in percent of one core."""
     pids = list(cluster.pids().values())
     before = [cpu_s(pid) for pid in pids]
     time.sleep(seconds)
@@ -43,10 +43,9 @@ def idle_cpu_percent(cluster: Cluster, seconds: float) -> list[float]:
 
 
 def spread(members: Sequence[ServerProcess], concurrency: int) -> list[tuple[ServerProcess, int]]:
-    """Return how many calls each member gets at a time; the first ones get what is left over.
+    """Divide ``concurrency`` among the members; the first members get the remainder.
 
-    The leader comes first wherever members are listed, so that a single stream asks the leader of
-    every product alike.
+    The leader is always listed first, so a single stream goes to the leader for every product.
     """
     share, rest = divmod(concurrency, len(members))
     widths = [(member, share + (number < rest)) for number, member in enumerate(members)]
@@ -54,9 +53,9 @@ def spread(members: Sequence[ServerProcess], concurrency: int) -> list[tuple[Ser
 
 
 def output_of(module: str, arguments: Sequence[str], timeout_s: float) -> dict[str, Any]:
-    """Run a load generator as a process of its own and return the JSON it prints.
+    """Run a load generator as a subprocess and return the JSON that it prints.
 
-    Raises CannotMeasure if it fails or does not end in time.
+    Raises CannotMeasure if it fails or times out.
     """
     try:
         done = run([sys.executable, "-m", module, *arguments], timeout_s)
@@ -71,7 +70,7 @@ def output_of(module: str, arguments: Sequence[str], timeout_s: float) -> dict[s
 def load(
     members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float
 ) -> dict[str, Any]:
-    """Put ``concurrency`` calls with rotating keys and values on the members for ``seconds``."""
+    """Keep ``concurrency`` calls on rotating keys in flight on the members for ``seconds``."""
     endpoints = ",".join(member.address.client for member in members)
     return output_of(
         "bench.load",

@@ -1,7 +1,7 @@
-"""SQL over plain HTTP: for the loads of ``bench.sql``, and under h2load beside etcd's puts.
+"""Benchmarks of SQL over HTTP: a client for ``bench.sql``, and a comparison with etcd's puts.
 
-h2load costs next to nothing, so that what is measured is the servers: three of each product, which
-take turns.
+The comparison uses h2load, whose own cost is negligible, so it measures the servers. Three servers
+of each product are loaded alternately.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ LEVELS = {"local": "none", "linearizable": "linearizable"}
 
 
 class Rows:
-    """What one statement has brought."""
+    """The rows that one statement returned, like a DB-API cursor."""
 
     def __init__(self, rows: list[list[Any]]) -> None:
         self._rows = rows
@@ -42,7 +42,7 @@ class Rows:
 
 
 class Connection:
-    """One connection that is kept open, as rqlite's clients do."""
+    """A DB-API-like client on one keep-alive HTTP connection, as rqlite's clients use."""
 
     def __init__(self, address: str, *, autocommit: bool, consistency: str) -> None:
         del autocommit  # each request is a transaction
@@ -56,7 +56,7 @@ class Connection:
         return Rows(result.get("values", []))
 
     def executemany(self, sql: str, rows: Sequence[Sequence[Any]]) -> None:
-        """Run one statement for each of the rows, all or none."""
+        """Run one statement for each of the rows, in a single transaction."""
         self._ask("/db/execute?transaction", [[sql, *values] for values in rows])
 
     def _ask(self, path: str, said: Any) -> Any:
@@ -68,7 +68,7 @@ class Connection:
         return answer["results"]
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the HTTP connection."""
         self._http.close()
 
     def __enter__(self) -> Connection:
@@ -77,17 +77,17 @@ class Connection:
     def __exit__(
         self, _kind: type[BaseException] | None, _error: object, _trace: TracebackType | None
     ) -> None:
-        """Everything is kept already."""
+        """Do nothing: every request has already been committed."""
 
 
 @contextmanager
 def served(directory: Path, size: int) -> Iterator[Any]:
-    """Run servers and ask the leader over HTTP."""
+    """Start a cluster and yield a function that connects to its leader over HTTP."""
     with Cluster(size=size, directory=directory) as cluster:
         yield partial(Connection, cluster.start().wait_leader().address.client)
 
 
-# --- beside etcd ----------------------------------------------------------------------------------
+# --- comparison with etcd -------------------------------------------------------------------------
 PEER = "etcd's puts"
 ROWS = 10_000
 TEXT = "v" * 100
@@ -95,7 +95,7 @@ NOTE = (
     "Medians of the rounds, each load at the leader; a ratio is the median of each round's ratio to"
     " etcd's puts. Processor time is that of all three servers."
 )
-STREAMS = ("--clients=1", "--max-concurrent-streams=64")  # 64 at once on one connection
+STREAMS = ("--clients=1", "--max-concurrent-streams=64")  # 64 requests in flight on one connection
 CONNECTIONS = ("--h1", "--clients=64")
 GRPC = ("--header=content-type: application/grpc", "--header=te: trailers")
 PUT = prefixed(request("put", ONE_KEY, os.urandom(VALUE_BYTES)))
@@ -108,7 +108,7 @@ LAYOUT = (
 
 
 class Load(NamedTuple):
-    """The same request again and again."""
+    """One request that h2load repeats, with the h2load options for it."""
 
     path: str
     body: bytes
@@ -138,7 +138,7 @@ LOADS = {
 def measure(
     rounds: int, seconds: float, results: dict[str, Any], say: Callable[[str], None]
 ) -> None:
-    """Put each load on its servers, ``rounds`` times; every other round begins at the other end."""
+    """Run each load ``rounds`` times, reversing their order every other round."""
     found = results["over_http"] = {title: [] for title in LOADS}
     quiet = Options(extra=("--warning-unary-request-duration=0s",))
     with ExitStack() as stack:
@@ -175,7 +175,7 @@ def measure(
 
 
 def _others_s(ours: Iterable[int]) -> float:
-    """Return the processor seconds that neither these processes have had nor this one's own."""
+    """Return the CPU seconds used by all processes except these and the benchmark itself."""
     ticks = [int(one) for one in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
     busy_s = (sum(ticks) - ticks[3] - ticks[4]) / TICKS_PER_S  # without idle and iowait
     return busy_s - sum(map(cpu_s, ours)) - sum(os.times()[:4])
@@ -201,7 +201,7 @@ def _loaded(
 
 
 def markdown(results: dict[str, Any]) -> str:
-    """Return the report."""
+    """Format the results as a Markdown report."""
     lines = [
         f"# SQL over HTTP beside etcd's puts, {results['when']}",
         "",

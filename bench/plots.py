@@ -1,4 +1,4 @@
-"""The figures of a run as PNG files. Needs matplotlib (the optional extra ``bench``)."""
+"""Plots of a benchmark run as PNG files. They need matplotlib, from the ``bench`` extra."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ from bench.report import (
 )
 
 COLOURS = {"dqlite": "#2a78b5", "etcd": "#e0a030", "etcd-newer": "#b0601a", "earlier": "#9a9a9a"}
-OTHER_COLOUR = "#55b0a0"  # this server on another Python
-# Name of the file, of the figure in the results, axis, logarithmic, kinds.
+OTHER_COLOUR = "#55b0a0"  # this server on another Python interpreter
+# Each plot has a file suffix, a metric, an axis label, whether the axis is logarithmic, and its
+# kinds of calls.
 ALL = tuple(KIND_TITLES)
 PLOTS = (
     ("rate", "per_s", "calls/s", False, ALL),
@@ -39,7 +40,7 @@ def can_plot() -> bool:
 
 
 def write_plots(results: Result, folder: Path, stem: str) -> list[str]:
-    """Write a PNG for each figure; return the names; raises ImportError without matplotlib."""
+    """Write one PNG per metric and return the file names. Raises ImportError without matplotlib."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -56,7 +57,7 @@ def write_plots(results: Result, folder: Path, stem: str) -> list[str]:
 def _plot(
     results: Result, path: Path, panels: list[tuple[str, str]], what: tuple[str, str, bool]
 ) -> None:
-    """Draw one panel for each kind of call and generator, bars side by side at each width."""
+    """Draw one panel per kind of call and generator, with the products at each concurrency."""
     from matplotlib import pyplot
 
     columns = min(2, len(panels))
@@ -81,7 +82,7 @@ def _draw(
     bar = 0.8 / len(products)
     for number, product in enumerate(products):
         found = _medians(results, product, (kind, generator), name)
-        if not found:  # what failed is not drawn; the report says why
+        if not found:  # failed loads are not drawn; the report explains them
             continue
         places = [widths.index(width) for width in found]
         middle = [each[1] for each in found.values()]
@@ -93,7 +94,7 @@ def _draw(
             "color": COLOURS.get(product, OTHER_COLOUR),
             "label": titles_of(results)[product],
         }
-        if logarithmic:  # the foot of a bar would mean nothing
+        if logarithmic:  # bars have no meaningful base on a logarithmic axis
             axis.errorbar(places, middle, spread, marker="o", capsize=3, linewidth=1, **style)
         else:
             at = [place + (number - (len(products) - 1) / 2) * bar for place in places]
@@ -109,7 +110,7 @@ def _draw(
 def _medians(
     results: Result, product: str, group: tuple[str, str], name: str
 ) -> dict[int, tuple[float, float, float]]:
-    """Return the least, the median and the greatest of the rounds for each width measured."""
+    """Return the minimum, median and maximum over the rounds for each concurrency."""
     kind, generator = group
     found = {}
     for width in dict.fromkeys(w for k, g, w in labels_of(results) if (k, g) == group):

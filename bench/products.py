@@ -1,4 +1,4 @@
-"""What the bench compares: this server on one or more versions of Python, and etcd's versions."""
+"""The products that are compared: this server on one or more Pythons, and versions of etcd."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ COMPILE_S: Final = 600.0
 
 
 class NewerEtcd(Etcd):
-    """The newest etcd, built of its Go module into the cache of the tests."""
+    """The newer etcd version, built from its Go module into the tests' cache."""
 
     name = "etcd-newer"
 
@@ -48,10 +48,11 @@ class NewerEtcd(Etcd):
 
 
 class OnPython(Dqlite):
-    """This server on another Python, which has the packages that it needs."""
+    """This server on another Python interpreter that has its dependencies installed."""
 
     def __init__(self, python: Path) -> None:
-        self.python = str(python.absolute())  # not resolved: a virtual environment is a link
+        # Not resolved, because a virtual environment's interpreter is a symlink.
+        self.python = str(python.absolute())
         self.version = version_of(self.python)
         self.name = f"dqlite-{self.version}"
 
@@ -62,7 +63,7 @@ class OnPython(Dqlite):
 
 
 def version_of(python: str) -> str:
-    """Return the version of an interpreter; raise CannotMeasure if it can not run the server."""
+    """Return an interpreter's version. Raises CannotMeasure if it cannot run the server."""
     command = [python, "-c", f"import dqlite_py.server.server; {ASKS_VERSION}"]
     try:
         done = subprocess.run(
@@ -80,12 +81,12 @@ def version_of(python: str) -> str:
 
 
 def chosen(names: str, pythons: Sequence[Path], earlier: Path | None) -> list[Product]:
-    """Return the products to measure, their byte code compiled as that of an installed server.
+    """Return the products to measure, after compiling their bytecode as an installation would.
 
     Args:
-        names: of NAMES, separated by commas.
-        pythons: further interpreters to run this server on.
-        earlier: a checkout of an earlier version, also measured.
+        names: comma-separated names from NAMES.
+        pythons: additional interpreters to run this server on.
+        earlier: a checkout of an earlier version to measure as well.
     """
     made = {"dqlite": Dqlite, "etcd": Etcd, "etcd-newer": NewerEtcd}
     found: list[Product] = [made[name]() for name in names.split(",")]
@@ -99,13 +100,13 @@ def chosen(names: str, pythons: Sequence[Path], earlier: Path | None) -> list[Pr
 
 
 def compile_all(python: str, checkout: Path) -> None:
-    """Compile the server of a checkout, so that no start of it is the first."""
+    """Compile the bytecode of a checkout, so that no measured start has to."""
     command = [python, "-m", "compileall", "-q", str(checkout / "dqlite_py")]
     subprocess.run(command, timeout=COMPILE_S, check=True)
 
 
 def titles(products: Sequence[Product]) -> dict[str, str]:
-    """Return how a report names each product."""
+    """Return the title of each product for the report."""
     own = version_of(sys.executable)
     known = {
         "dqlite": f"dqlite_py, Python {own}",

@@ -1,14 +1,13 @@
-"""``python -m bench profile``: where the leader's processor time goes under constant load.
+"""``python -m bench profile``: a CPU profile of the leader under constant load.
 
-Three views of the same load:
+It has three views of the same load:
 
-- each thread's processor time, from the kernel;
-- Python functions, from py-spy, which samples from outside. It cannot tell a thread that runs
-  from one that waits inside a C function, so samples of a worker waiting for its next job are
-  dropped and the rest of each thread's samples share the time that the kernel saw it use. Time
-  inside a C function (SQLite, lz4, protobuf) counts for the Python function that called it; what
-  the event loop itself does, waiting included, counts for ``Runner.run``;
-- machine code by shared library, from perf where it is installed.
+- CPU time per thread, from the kernel.
+- Python functions, sampled by py-spy. py-spy cannot distinguish a running thread from one that
+  waits inside a C function. Samples of idle workers are therefore dropped, and each thread's CPU
+  time is divided among its remaining samples. Time in a C function (SQLite, lz4, protobuf) counts
+  for its Python caller. The event loop's own time, including waiting, counts for ``Runner.run``.
+- Machine code per shared library, from perf if it is installed.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ LIBRARIES = {
 
 
 class Load(NamedTuple):
-    """What the leader is asked meanwhile."""
+    """The load that the leader is under while it is profiled."""
 
     kind: str
     concurrency: int
@@ -71,7 +70,7 @@ class Frame:
 
     @property
     def package(self) -> str:
-        """The product's package, or the foreign one, that the function belongs to."""
+        """The package that the function belongs to, either of the product or of a dependency."""
         if PRODUCT in self.file:
             parts = self.file.rpartition(PRODUCT)[2].split("/")
             depth = 2 if parts[0] == "http" and len(parts) > 2 else 1
@@ -84,18 +83,18 @@ class Frame:
 
 @dataclass(frozen=True)
 class Sample:
-    """A stack, the outermost function first, and how often it was seen on a thread."""
+    """A stack, outermost function first, and how often it was sampled on one thread."""
 
     thread: int
     thread_name: str
     stack: tuple[Frame, ...]
-    line: str  # the source line on top of the stack, "" where it is not known
+    line: str  # the source line of the innermost frame; "" if unknown
     count: int
 
 
 @dataclass
 class Profile:
-    """Microseconds a call: on top of the stack (own), and anywhere on it (whole)."""
+    """Microseconds per request by function and package, as self time and as cumulative time."""
 
     own_functions: Counter[Frame] = field(default_factory=Counter)
     whole_functions: Counter[Frame] = field(default_factory=Counter)
@@ -104,9 +103,9 @@ class Profile:
 
 
 def samples_in(text: str, source: Callable[[str, int], str]) -> Iterator[Sample]:
-    """Yield what py-spy's raw format holds: a thread and frames parted by semicolons, a count.
+    """Parse py-spy's raw format: a thread and frames separated by semicolons, then a count.
 
-    ``source`` returns a line of a file of which py-spy shortened the name.
+    ``source`` returns a source line, given a file name as py-spy shortens it.
     """
     for line in text.splitlines():
         names, _, count = line.rpartition(" ")
@@ -126,16 +125,16 @@ def samples_in(text: str, source: Callable[[str, int], str]) -> Iterator[Sample]
 
 
 def product_line(file: str, number: int) -> str:
-    """Return a line of the product's source, "" for files of others."""
+    """Return a line of the product's source code, or "" for any other file."""
     if not file.startswith(PRODUCT):
         return ""
     return linecache.getline(str(REPOSITORY / file), number)
 
 
 def profile_of(samples: Iterable[Sample], us_per_thread: dict[int, float]) -> Profile:
-    """Share each thread's microseconds a call among the samples in which it was not waiting.
+    """Divide each thread's microseconds per request among its samples that are not idle.
 
-    A function that occurs twice on a stack counts once for it.
+    A function that occurs twice on a stack is counted once.
     """
     working = [sample for sample in samples if not WAITS_FOR_A_JOB.search(sample.line)]
     seen: Counter[int] = Counter()
@@ -154,7 +153,7 @@ def profile_of(samples: Iterable[Sample], us_per_thread: dict[int, float]) -> Pr
 
 
 def thread_times_s(pid: int) -> dict[int, float]:
-    """Return the processor seconds so far of each thread of a process."""
+    """Return the CPU seconds that each thread of a process has used so far."""
     found = {}
     for task in Path(f"/proc/{pid}/task").iterdir():
         fields = (task / "stat").read_text().rpartition(")")[2].split()
@@ -163,7 +162,7 @@ def thread_times_s(pid: int) -> dict[int, float]:
 
 
 def shares_in_perf(text: str) -> list[tuple[str, float]]:
-    """Return library and percent of each line of ``perf report --sort dso``."""
+    """Parse the output of ``perf report --sort dso`` into (library, percent) pairs."""
     rows = re.findall(r"^\s*([\d.]+)%\s+(\S+)\s*$", text, re.MULTILINE)
     return [(LIBRARIES.get(name.split(".")[0], name), float(share)) for share, name in rows]
 
@@ -178,7 +177,7 @@ def tools() -> str:
 
 
 def while_loaded(command: Sequence[str], leader: ServerProcess, asked: Load) -> Result:
-    """Run a profiler that ends by itself after ``seconds``, under a load that lasts longer."""
+    """Run a profiler command that exits by itself, under a load that lasts slightly longer."""
     process = subprocess.Popen(
         list(command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
@@ -198,12 +197,18 @@ def while_loaded(command: Sequence[str], leader: ServerProcess, asked: Load) -> 
 def python_profile(
     spy: str, leader: ServerProcess, asked: Load, scratch: Path
 ) -> tuple[Profile, Counter[str], float]:
-    """Return the profile, each thread's microseconds a call, and calls/s meanwhile."""
+    """Return the py-spy profile, each thread's microseconds per request, and the request rate."""
     out, revision = scratch / "stacks", leader.client.revision()
     before = thread_times_s(leader.pid)
     command = [
-        *(spy, "record", "--format=raw", "--threads", f"--rate={SAMPLES_PER_S}"),
-        *(f"--duration={max(1, round(asked.seconds))}", f"--pid={leader.pid}", f"--output={out}"),
+        spy,
+        "record",
+        "--format=raw",
+        "--threads",
+        f"--rate={SAMPLES_PER_S}",
+        f"--duration={max(1, round(asked.seconds))}",
+        f"--pid={leader.pid}",
+        f"--output={out}",
     ]
     found = while_loaded(command, leader, asked)
     after = thread_times_s(leader.pid)
@@ -225,8 +230,15 @@ def machine_code(leader: ServerProcess, asked: Load, scratch: Path) -> list[tupl
         raise CannotMeasure("perf is not installed (Debian: apt install linux-perf)")
     data = scratch / "perf.data"
     record = [
-        *("perf", "record", "--event=cpu-clock", f"--freq={PERF_SAMPLES_PER_S}"),
-        *(f"--output={data}", f"--pid={leader.pid}", "--", "sleep", str(asked.seconds)),
+        "perf",
+        "record",
+        "--event=cpu-clock",
+        f"--freq={PERF_SAMPLES_PER_S}",
+        f"--output={data}",
+        f"--pid={leader.pid}",
+        "--",
+        "sleep",
+        str(asked.seconds),
     ]
     while_loaded(record, leader, asked)
     done = subprocess.run(
@@ -243,7 +255,7 @@ def machine_code(leader: ServerProcess, asked: Load, scratch: Path) -> list[tupl
 
 
 def table(title: str, own: Counter[Any], whole: Counter[Any], rows: int) -> list[str]:
-    """Return a Markdown table of the largest of ``own``, with ``whole`` beside it."""
+    """Return a Markdown table of the largest self times, with their cumulative times."""
     total: Any = sum(own.values()) or 1.0
     lines = [f"| {title} | own % | own us a call | with what it calls % |", "|---|---|---|---|"]
     lines += [
@@ -254,14 +266,14 @@ def table(title: str, own: Counter[Any], whole: Counter[Any], rows: int) -> list
 
 
 def short_table(title: str, us_of: Iterable[tuple[Any, float]], total: float) -> list[str]:
-    """Return a Markdown table of microseconds a call and their share of ``total``."""
+    """Return a Markdown table of microseconds per request and their share of ``total``."""
     lines = [f"| {title} | % | us a call |", "|---|---|---|"]
     lines += [f"| {item} | {100 * us / total:.1f} | {us:.1f} |" for item, us in us_of]
     return [*lines, ""]
 
 
 def of_the_product(profile: Profile) -> list[tuple[Frame, float]]:
-    """Return the product's functions by their time with all they call, the largest first."""
+    """Return the product's functions with their cumulative time, largest first."""
     return [
         (frame, us)
         for frame, us in profile.whole_functions.most_common()
@@ -270,9 +282,9 @@ def of_the_product(profile: Profile) -> list[tuple[Frame, float]]:
 
 
 def profiled(product: Product, asked: Load, rows: int) -> str:
-    """Return a Markdown report on the leader of three members that is ``asked`` alone.
+    """Profile the leader of three members, which gets all the load, and return a Markdown report.
 
-    Raises CannotMeasure without py-spy; without perf the report says what is missing.
+    Raises CannotMeasure without py-spy. Without perf, the report omits the machine code view.
     """
     spy = tools()
     with tempfile.TemporaryDirectory(prefix="profile-") as directory, Cluster(product) as cluster:

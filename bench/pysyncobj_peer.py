@@ -1,8 +1,8 @@
-"""pysyncobj as a measured peer: three processes, a journal file, no fsync (it has none).
+"""A benchmark of pysyncobj for comparison: three processes with a journal file and no fsync.
 
-``python -m bench.pysyncobj_peer --concurrency 16 --seconds 3`` prints one JSON line. The client
-runs inside the leader process, which spares it a client protocol altogether. Journal compaction
-is put off, because it loses acknowledged writes (docs/decisions).
+``python -m bench.pysyncobj_peer --concurrency 16 --seconds 3`` prints one line of JSON. The client
+runs inside the leader's process, so it needs no client protocol. Journal compaction is disabled,
+because it loses acknowledged writes (docs/decisions/0001).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STARTING_LEADER = 0
 
 
 def serve(arguments: argparse.Namespace) -> None:
-    """Run one node; the node meant to lead also runs the client and prints the result."""
+    """Run one node. The intended leader also runs the client and prints the result."""
     from pysyncobj import SyncObj, SyncObjConf, replicated
 
     class Store(SyncObj):
@@ -68,7 +68,7 @@ def serve(arguments: argparse.Namespace) -> None:
 
 
 def put_for(store: object, concurrency: int, seconds: float) -> dict[str, float]:
-    """Keep ``concurrency`` puts under way for ``seconds``."""
+    """Keep ``concurrency`` puts in flight for ``seconds``, and return rate and latencies."""
     slots = threading.Semaphore(concurrency)
     latencies: list[float] = []
     errors = 0
@@ -92,18 +92,23 @@ def put_for(store: object, concurrency: int, seconds: float) -> dict[str, float]
 
 
 def measure(concurrency: int, seconds: float) -> dict[str, float]:
-    """Start three nodes in processes of their own and return the client's figures.
+    """Start three nodes as subprocesses and return the client's measurements.
 
-    Raises CannotMeasure if they gave none.
+    Raises CannotMeasure if there are none.
     """
     ports = ",".join(str(port) for port in islice(free_ports(), 3))
     with tempfile.TemporaryDirectory(prefix="pysyncobj-") as directory:
         nodes = [
             subprocess.Popen(
                 [
-                    *(sys.executable, "-m", "bench.pysyncobj_peer"),
-                    *(f"--node={node}", f"--ports={ports}", f"--directory={directory}"),
-                    *(f"--concurrency={concurrency}", f"--seconds={seconds}"),
+                    sys.executable,
+                    "-m",
+                    "bench.pysyncobj_peer",
+                    f"--node={node}",
+                    f"--ports={ports}",
+                    f"--directory={directory}",
+                    f"--concurrency={concurrency}",
+                    f"--seconds={seconds}",
                 ],
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,

@@ -1,7 +1,7 @@
-"""Turns raw results into medians, ratios to etcd, and Markdown tables.
+"""Converts raw results into medians, ratios to etcd, and Markdown tables.
 
-A load that failed, or of which calls failed, gives no figure: its cell says so, and the reason is
-listed at the end.
+A load that failed, or in which any call failed, yields no value. Its table cell says "failed", and
+the reason is listed at the end of the report.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ Result = dict[str, Any]
 Pick = Callable[[Result], float | None]
 
 PEER = "etcd"
-# Of reports whose figures do not name them.
+# Default titles, for results that do not include their own.
 TITLES = {"dqlite": "dqlite_py", "etcd": "etcd 3.5.1", "earlier": "dqlite_py, earlier"}
 KIND_TITLES = {
     "put": "Put, at the leader",
@@ -26,7 +26,7 @@ GENERATOR_TITLES = {
     "rotating": "10,000 rotating keys, random values",
     "h2load": "h2load, one key",
 }
-# Label, name in the results, digits, only for puts.
+# Row label, key in the results, decimal digits, and whether the metric applies only to puts.
 METRICS = (
     ("calls/s", "per_s", 0, False),
     ("p50 ms", "p50_ms", 2, False),
@@ -42,12 +42,12 @@ LIMIT_OF_OTHERS_PERCENT = 5.0
 
 
 def sound(point: Result) -> bool:
-    """Return whether a load's figures may be used: it ran, and no call of it failed."""
+    """Return whether a load's measurements are usable: it ran, and none of its calls failed."""
     return "failed" not in point and not point["errors"] and not point.get("missing")
 
 
 def figure(name: str) -> Pick:
-    """Return what reads a figure from a point; of one figure for each member, the largest."""
+    """Return a function that reads a metric from a data point; the maximum if it is per member."""
 
     def pick(point: Result) -> float | None:
         value = point.get(name) if sound(point) else None
@@ -57,12 +57,12 @@ def figure(name: str) -> Pick:
 
 
 def by_round(results: Result, product: str, pick: Pick) -> list[float | None]:
-    """Return a figure of each round in which a product was measured, None where it failed."""
+    """Return one value for each round of a product, with None for a round that failed."""
     return [pick(found) for found in results["rounds"] if found["product"] == product]
 
 
 def in_point(labels: Result, pick: Pick) -> Pick:
-    """Return what reads a figure from the point with these labels within a round."""
+    """Return a function that applies ``pick`` to the data point with these labels in a round."""
 
     def find(found: Result) -> float | None:
         for point in found["points"]:
@@ -74,7 +74,7 @@ def in_point(labels: Result, pick: Pick) -> Pick:
 
 
 def ratio_to_peer(ours: Sequence[float | None], peers: Sequence[float | None]) -> float | None:
-    """Return the median of the ratios of those rounds in which both were measured."""
+    """Return the median of the per-round ratios, over the rounds in which both were measured."""
     ratios = [a / b for a, b in zip(ours, peers, strict=False) if a is not None and b]
     return median(ratios) if ratios else None
 
@@ -89,7 +89,7 @@ def cell(values: Sequence[float | None], digits: int) -> str:
 
 
 def row(label: str, series: dict[str, list[float | None]], digits: int) -> str:
-    """Return a table row: the median for each product, then the others' ratios to etcd."""
+    """Return a table row with each product's median, followed by the ratios to etcd."""
     cells = [cell(values, digits) for values in series.values()]
     for name, values in series.items():
         if name != PEER:
@@ -99,7 +99,7 @@ def row(label: str, series: dict[str, list[float | None]], digits: int) -> str:
 
 
 def titles_of(results: Result) -> dict[str, str]:
-    """Return how the products are named, in the order of the columns."""
+    """Return the products' titles in column order."""
     known = results.get("titles", TITLES)
     return {name: known[name] for name in results["products"]}
 
@@ -114,7 +114,7 @@ def header(label: str, results: Result) -> list[str]:
 
 
 def labels_of(results: Result) -> list[tuple[str, str, int]]:
-    """Return kind, generator and width of all loads, in the order of their first appearance."""
+    """Return the kind, generator and concurrency of every load, in order of first appearance."""
     found: dict[tuple[str, str, int], None] = {}
     for one in results["rounds"]:
         for point in one["points"]:
@@ -142,7 +142,7 @@ def load_tables(results: Result) -> Iterable[str]:
 
 
 def cluster_rows(results: Result) -> Iterable[str]:
-    """Yield rows of what is measured once a round: watches, memory, start, rest."""
+    """Yield the rows measured once per round: watches, memory, startup and idle CPU."""
 
     def of_watch(name: str) -> Pick:
         return lambda found: figure(name)(found["watch"]) if "watch" in found else None
@@ -201,13 +201,13 @@ def check_perf_rows(results: Result) -> Iterable[str]:
 
 
 def brief(text: str) -> str:
-    """Return the first and the last line of a text; the JSON keeps the whole of it."""
+    """Shorten a text to its first and last line. The JSON results keep the full text."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return text if len(lines) < 2 else f"{lines[0]} ... {lines[-1]}"
 
 
 def failures(results: Result) -> list[str]:
-    """Return a line for everything that was not measured, and for every load with errors."""
+    """Return one line for each measurement that failed and for each load with errors."""
     lines = list(results["failed"])
     for found in results["rounds"]:
         place = f"{found['product']}, round {found['round']}"
@@ -230,7 +230,7 @@ def failures(results: Result) -> list[str]:
 
 
 def doubts(results: Result) -> list[str]:
-    """Return what makes some figures less certain: a busy machine, uncounted peer bytes."""
+    """Return warnings about the results' reliability, such as a busy machine."""
     points = [point for found in results["rounds"] for point in found["points"] if sound(point)]
     if not points:
         return []
@@ -255,7 +255,7 @@ def doubts(results: Result) -> list[str]:
 
 
 def markdown(results: Result, plots: Sequence[str] = ()) -> str:
-    """Return the report; ``plots`` are file names of pictures beside it."""
+    """Format the results as a Markdown report that embeds the image files ``plots``."""
     took = f" It took {results['took_s'] / 60:.1f} minutes." if "took_s" in results else ""
     lines = [
         f"# Bench of {results['when']}",

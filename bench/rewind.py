@@ -112,7 +112,7 @@ class Archiver:
         self._progress = progress
 
     def build(self, size: Size) -> Result:
-        """Return the figures of the archive, and the target of the rewinds as ``until``."""
+        """Return the size of the archive, and the target time of the rewinds as ``until``."""
         for request in self._keyspace.initial_load():
             loaded = self._server.client.call(request, STEP_S).header.revision
         self._server.client.call(rpc.CompactionRequest(revision=loaded, physical=True), STEP_S)
@@ -279,7 +279,7 @@ def _mb(size_bytes: int) -> float:
 
 
 def markdown(results: Result) -> str:
-    """Return the report."""
+    """Format the results as a Markdown report."""
     lines = [f"# Rewind from a bucket, {results['when']}", ""]
     lines += [f"`{results['command']}` on {results['machine']}: {results['settings']}.", ""]
     if "archive" in results:

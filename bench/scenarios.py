@@ -1,6 +1,6 @@
-"""The measurements on three members: throughput and cost, watches, start, failover, check perf.
+"""The scenarios of ``bench run``: throughput and cost, watches, startup, failover, check perf.
 
-A figure that could not be had is recorded as ``{"failed": why}``, never as a number.
+A measurement that fails is recorded as ``{"failed": reason}``, never as a number.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Generator = Callable[[Sequence[ServerProcess], str, int, float], Result]
 
 GENERATORS: dict[str, Generator] = {"rotating": load, "h2load": h2load.run}
 KINDS = ("put", "txn", "range", "serializable")
-# What a server or a tool that fails raises; anything else is a mistake of the bench's own.
+# Errors of a failing server or tool. Any other exception is a bug in the benchmark.
 FAILURES = (CannotMeasure, Refused, NeverHappened, OSError, grpc.RpcError, TimeoutError)
 
 FILL_KEYS_A_TXN = 100
@@ -48,7 +48,7 @@ FAILOVER_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True)
 class Plan:
-    """What to measure in a round and for how long."""
+    """The loads that one round measures, and their duration."""
 
     generators: tuple[str, ...]
     concurrencies: tuple[int, ...]
@@ -58,7 +58,7 @@ class Plan:
 
 
 def loaded_round(product: Product, plan: Plan, say: Say) -> Result:
-    """Start three members, measure them at rest, then under each load in turn."""
+    """Start three members, and measure them idle and then under each load."""
     result: Result = {"product": product.name, "points": []}
     with Cluster(product) as cluster:
         began = time.monotonic()
@@ -82,9 +82,10 @@ def loaded_round(product: Product, plan: Plan, say: Say) -> Result:
 
 
 def points(plan: Plan) -> list[tuple[str, str, int]]:
-    """Return generator, kind and width of each load: writes first, then the reads.
+    """Return the generator, kind and concurrency of each load, writes before reads.
 
-    h2load repeats one request, and the second of a transaction that compares revisions would fail.
+    h2load gets no transactions: it repeats one request, whose revision compare would succeed only
+    once.
     """
     return [
         (generator, kind, width)
@@ -96,7 +97,7 @@ def points(plan: Plan) -> list[tuple[str, str, int]]:
 
 
 def attempt(measure: Callable[[], Result]) -> Result:
-    """Return what a measurement found, or why it failed."""
+    """Return the result of a measurement, or the reason why it failed."""
     try:
         return measure()
     except FAILURES as error:
@@ -111,7 +112,7 @@ def told(found: Result) -> str:
 
 
 def fill(client: EtcdClient, *more_keys: bytes) -> None:
-    """Put every key that a load may read, so that no read is cheap for finding nothing."""
+    """Put every key that a load may read, so that no read is cheap because its key is missing."""
     keys = [*more_keys, *(rotating_key(number) for number in range(KEY_COUNT))]
     for at in range(0, len(keys), FILL_KEYS_A_TXN):
         puts = [
@@ -122,7 +123,7 @@ def fill(client: EtcdClient, *more_keys: bytes) -> None:
 
 
 def all_run(cluster: Cluster) -> None:
-    """Raise CannotMeasure if a member has ended, with the last line that it said."""
+    """Raise CannotMeasure, with the last line of its log, if any member has exited."""
     for member in cluster.members:
         if not member.running and member.process is not None:
             said = member.log().decode(errors="replace").strip().rpartition("\n")[2]
@@ -131,14 +132,14 @@ def all_run(cluster: Cluster) -> None:
 
 
 def leader_first(cluster: Cluster) -> list[ServerProcess]:
-    """Return the members, the leader first; raise CannotMeasure if one has ended."""
+    """Return the members with the leader first. Raises CannotMeasure if one has exited."""
     all_run(cluster)
     leader = cluster.wait_leader()
     return [leader, *(member for member in cluster.members if member is not leader)]
 
 
 def point(cluster: Cluster, generator: str, kind: str, width: int, seconds: float) -> Result:
-    """Measure one load and its cost: puts at the leader, reads spread over all members."""
+    """Measure one load and its cost. Writes go to the leader, and reads to all members."""
     members = leader_first(cluster)
     pids = list(cluster.pids().values())
     before = counters.read(cluster, members[0])
@@ -149,7 +150,7 @@ def point(cluster: Cluster, generator: str, kind: str, width: int, seconds: floa
     if not found["done"]:
         raise CannotMeasure(f"no call was answered, {found['errors']} errors")
     if kind in WRITES:
-        # h2load counts refused puts as answered; the revision does not.
+        # h2load counts refused puts as successes; the revision does not.
         refused = found["done"] - (after.revision - before.revision)
         found["errors"] = max(found["errors"], refused)
     return found | counters.costs(before, after, found["done"], kind, pids)
@@ -189,7 +190,7 @@ def watch_point(cluster: Cluster, seconds: float) -> Result:
 
 
 def cold_start_s(product: Product) -> tuple[float, float]:
-    """Return seconds from starting one lone server to its ready line, new and with data."""
+    """Return a single server's seconds from start until ready, without and with existing data."""
     with Cluster(product, 1) as cluster:
         server = cluster.members[0]
         server.start(wait=False)
@@ -221,7 +222,7 @@ def failover_times_s(product: Product, kills: int, say: Say) -> list[float]:
 
 
 def first_acknowledged_put_s(members: Sequence[ServerProcess], value: bytes) -> float:
-    """Put through each of the members at once until one is answered; return how long it took."""
+    """Retry puts on all members concurrently; return the seconds until one is acknowledged."""
     began = time.monotonic()
     done = threading.Event()
     taken: list[float] = []
@@ -249,7 +250,7 @@ def first_acknowledged_put_s(members: Sequence[ServerProcess], value: bytes) -> 
 
 
 def check_perf_verdicts(output: str) -> Result:
-    """Return what ``etcdctl check perf`` said; ``per_s`` is None where it named no rate."""
+    """Parse the output of ``etcdctl check perf``. ``per_s`` is None if it reports no rate."""
     lines = [line.strip() for line in output.replace("\r", "\n").splitlines()]
     verdicts = [line for line in lines if line.startswith(("PASS", "FAIL", "Slowest", "Stddev"))]
     rates = [re.search(r"Throughput (?:is|too low:) (\d+) writes/s", line) for line in verdicts]

@@ -1,11 +1,11 @@
-"""SQL on this server beside plain sqlite3: the same rows, statements and threads.
+"""SQL benchmarks of this server and plain sqlite3, with the same rows, statements and threads.
 
-All sides run at once, and each load meets them one after the other, so that a machine that drifts
-does so for all.
+All targets run at the same time and get each load one after the other, so that drift of the machine
+affects all of them.
 
-The report tells what no server in Python can do better on this machine, measured in the same run:
-how long it takes to send a few bytes to another process and have them back, beside a read by key of
-sqlite3. ``python -m bench.sql`` prints that alone.
+The report also gives lower bounds for any Python server on this machine, from the same run: the
+round-trip time of a few bytes to another process, and sqlite3's time for a read by key. ``python -m
+bench.sql`` prints only those.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ Connect = Callable[..., Any]
 Say = Callable[[str], None]
 Result = dict[str, Any]
 
-ROWS = 10_000  # of the table that is read
+ROWS = 10_000  # in the table that is read
 TEXT = "v" * 100
 BUSY_S = 30.0
-MANY = 16  # threads at a time, each with a connection
-PAGE_QUERIES = 20  # of a page of the web: a list, and what belongs to each of its lines
+MANY = 16  # concurrent threads, each with its own connection
+PAGE_QUERIES = 20  # queries for one web page: a list, plus one query for each of its rows
 PEER = "sqlite3"
 OVER_HTTP = "three servers, over HTTP"
 KEYS = count()
@@ -70,11 +70,11 @@ NOTE = (
 
 
 class Base(DeclarativeBase):
-    """Of the tables that SQLAlchemy's ORM works on."""
+    """The declarative base of the tables that the SQLAlchemy loads use."""
 
 
 class Customer(Base):
-    """One for each order."""
+    """A customer, of which there is one per order."""
 
     __tablename__ = "customer"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -82,7 +82,7 @@ class Customer(Base):
 
 
 class Order(Base):
-    """Finds its customer with a query of its own."""
+    """An order, which lazy-loads its customer with a separate query."""
 
     __tablename__ = "orders"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -91,7 +91,7 @@ class Order(Base):
 
 
 class Line(Base):
-    """Inserted in bulk."""
+    """A row that the bulk-insert load creates."""
 
     __tablename__ = "line"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -100,11 +100,11 @@ class Line(Base):
 
 @contextmanager
 def plain(directory: Path) -> Iterator[Connect]:
-    """Make a file of sqlite3 that is synced with each commit, as our log is."""
+    """Yield a connect function for an sqlite3 file that, like our log, syncs on each commit."""
     path = directory / "plain.sqlite"
 
     def connect(*, autocommit: bool, consistency: str) -> sqlite3.Connection:
-        del consistency  # there is one copy only
+        del consistency  # a file has no replicas
         level = None if autocommit else "DEFERRED"
         connection = sqlite3.connect(path, BUSY_S, isolation_level=level, check_same_thread=False)
         connection.execute("PRAGMA journal_mode=WAL")
@@ -115,7 +115,7 @@ def plain(directory: Path) -> Iterator[Connect]:
 
 
 def node(own: Address) -> dqlite_py.Node:
-    """Return a member for this process."""
+    """Create an embedded member at the given address."""
     return dqlite_py.Node(
         str(own.data_dir),
         name=own.name,
@@ -127,7 +127,7 @@ def node(own: Address) -> dqlite_py.Node:
 
 @contextmanager
 def embedded(directory: Path, size: int) -> Iterator[Connect]:
-    """Run a cluster whose founder, which leads, is in this process, the others in their own."""
+    """Run a cluster whose leader is embedded in this process and whose followers are separate."""
     everyone = addresses(size, directory, proxied=False)
     with ExitStack() as stack:
         ours = node(everyone[0]).start()
@@ -138,12 +138,12 @@ def embedded(directory: Path, size: int) -> Iterator[Connect]:
             server.start()
             eventually(server.client.revision, f"{other.name} votes")
         yield partial(ours.connect, "app", create=True)
-        ours.stop()  # while there are others to lead
+        ours.stop()  # first, while the other members can still take over leadership
 
 
 @contextmanager
 def served(directory: Path, size: int) -> Iterator[Connect]:
-    """Run servers and speak to them over the network, to the leader first."""
+    """Start a cluster and yield a connect function of the driver, with the leader listed first."""
     with Cluster(size=size, directory=directory) as cluster:
         leader = cluster.start().wait_leader().address.client
         hosts = [leader, *(one for one in cluster.endpoints if one != leader)]
@@ -181,7 +181,7 @@ def scan(connection: Any) -> int:
 
 
 def engine_of(connection: Any) -> Engine:
-    """Return SQLAlchemy's way to a connection that is open already."""
+    """Wrap an open connection in an SQLAlchemy engine."""
     url = "sqlite://" if isinstance(connection, sqlite3.Connection) else "dqlite://"
     return create_engine(url, creator=lambda: connection, poolclass=StaticPool)
 
@@ -194,7 +194,7 @@ def page(engine: Engine, *options: Any) -> int:
 
 
 def page_at_once(engine: Engine) -> int:
-    """Make the same page of two queries."""
+    """Build the same page with two queries, by eager loading."""
     return page(engine, selectinload(Order.customer))
 
 
@@ -207,9 +207,10 @@ def add_all(engine: Engine, rows: int) -> int:
 
 @dataclass(frozen=True)
 class Load:
-    """What each of ``threads`` does again and again; a step returns how many rows it was.
+    """An operation that each of ``threads`` threads repeats.
 
-    It is given what ``prepare`` makes of a connection.
+    ``step`` gets what ``prepare`` returns for a connection, and returns the number of rows it
+    handled.
     """
 
     title: str
@@ -243,7 +244,7 @@ LOADS = (
 
 
 def fill(connect: Connect) -> None:
-    """Make the tables, and the rows that are read."""
+    """Create the tables and insert the rows that the read loads use."""
     with closing(connect(autocommit=False, consistency="linearizable")) as connection:
         with connection:
             for table in ("item", "entry"):
@@ -261,7 +262,7 @@ def fill(connect: Connect) -> None:
 
 
 def rows_per_s(connect: Connect, load: Load, seconds: float) -> float:
-    """Return what all threads get done together, connections and first steps left out."""
+    """Return the total rate of all threads, excluding connecting and one warm-up step."""
     with ExitStack() as stack:
         connections = []
         for _ in range(load.threads):
@@ -282,7 +283,7 @@ def rows_per_s(connect: Connect, load: Load, seconds: float) -> float:
 
 
 def measure(rounds: int, seconds: float, results: Result, say: Say) -> None:
-    """Put each load on each side, ``rounds`` times; every other round begins at the other end."""
+    """Run each load on each target ``rounds`` times, reversing the targets every other round."""
     began_s = time.monotonic()
     found = results["rows_per_s"] = {one.title: {side: [] for side in SIDES} for one in LOADS}
     with ExitStack() as stack:
@@ -296,7 +297,7 @@ def measure(rounds: int, seconds: float, results: Result, say: Say) -> None:
         say(f"all sides run after {time.monotonic() - began_s:.1f} s")
         for number in range(rounds):
             for load in LOADS:
-                os.sync()  # nobody pays for what others wrote
+                os.sync()  # so that a load does not pay for flushing earlier writes
                 for name in list(sides)[:: -1 if number % 2 else 1]:
                     if name == OVER_HTTP and load.prepare is engine_of:
                         continue  # SQLAlchemy needs a driver
@@ -313,7 +314,7 @@ def measure(rounds: int, seconds: float, results: Result, say: Say) -> None:
 
 
 def markdown(results: Result) -> str:
-    """Return the report."""
+    """Format the results as a Markdown report."""
     others = [name for name in SIDES if name != PEER]
     titles = ["rows/s", PEER, *(title for name in others for title in (name, "ratio"))]
     took = f" It took {results['took_s']} s." if "took_s" in results else ""
@@ -340,7 +341,7 @@ def markdown(results: Result) -> str:
     return "\n".join(lines) + "\n"
 
 
-# --- the floor ------------------------------------------------------------------------------------
+# --- lower bounds ---------------------------------------------------------------------------------
 REQUEST = b"x" * 100
 ASKED = 5_000
 
@@ -364,7 +365,7 @@ while data := connection.recv(1000):
 
 @contextmanager
 def echoing(servers: int) -> Iterator[socket.socket]:
-    """Return a connection to a chain of so many processes, each of which asks the next."""
+    """Yield a connection to a chain of echo processes, each of which forwards to the next."""
     with ExitStack() as stack:
         further: list[str] = []
         for _ in range(servers):
@@ -380,7 +381,7 @@ def echoing(servers: int) -> Iterator[socket.socket]:
 
 
 def of_page_us(whole_page: Callable[[], object]) -> float:
-    """Return how long this thread works for a query of a page."""
+    """Return this thread's CPU microseconds per query when building a page."""
     pages = max(1, ASKED // PAGE_QUERIES)
     return median_us(whole_page, pages, time.thread_time) / PAGE_QUERIES
 
@@ -388,7 +389,7 @@ def of_page_us(whole_page: Callable[[], object]) -> float:
 def median_us(
     step: Callable[[], object], times: int = 0, now_s: Callable[[], float] = time.perf_counter
 ) -> float:
-    """Return how long a step takes in the median, which other programs hardly move."""
+    """Return the median duration of ``step`` in µs, which other programs barely affect."""
     taken_s = []
     for _ in range(times or ASKED):
         began_s = now_s()
@@ -398,7 +399,7 @@ def median_us(
 
 
 class Replayed:
-    """A line that answers from memory what was asked on it before: the rest is the driver's own."""
+    """A socket wrapper that replays recorded responses, so that only the driver's time is left."""
 
     def __init__(self, line: sockets.ClientSocket) -> None:
         self._line = line
@@ -409,7 +410,8 @@ class Replayed:
     async def read(self, timeout_s: float) -> bytes:
         if not self.replays:
             came = await self._line.read(timeout_s)
-            if not self._answers:  # the greeting; nobody opens the window for what is not sent
+            # The server's preface; no window updates will come during the replay.
+            if not self._answers:
                 came += frames.encode_window_update(0, 1 << 30)
             self._answers[self._asked] = came
             return came
@@ -427,7 +429,7 @@ class Replayed:
 
 
 def renumbered(data: bytes, stream_id: bytes) -> bytes:
-    """Return frames of HTTP/2 as those of another stream."""
+    """Return HTTP/2 frames with their stream id replaced."""
     found, at = [], 0
     while at < len(data):
         end = at + 9 + int.from_bytes(data[at : at + 3], "big")
@@ -437,7 +439,7 @@ def renumbered(data: bytes, stream_id: bytes) -> bytes:
 
 
 def driver_alone(url: str) -> dict[str, float]:
-    """Return microseconds of a query if its server answered at once, of the driver and an ORM."""
+    """Return the microseconds per query of the driver and of SQLAlchemy with an instant server."""
     dialled: list[Replayed] = []
 
     def opened_as(**how: Any) -> Any:
@@ -468,7 +470,7 @@ def driver_alone(url: str) -> dict[str, float]:
 
 
 def floor() -> dict[str, float]:
-    """Return microseconds of a read by sqlite3, and of an answer through one process and two."""
+    """Return the microseconds of an sqlite3 read, the driver alone, and loopback round trips."""
     found = {}
     with TemporaryDirectory(prefix="dqlite-bench-") as directory, plain(Path(directory)) as connect:
         fill(connect)

@@ -1,7 +1,7 @@
-"""What it takes to move a gigabyte in and out of three servers, and how long others wait meanwhile.
+"""A benchmark of moving a gigabyte in and out of three servers, and its effect on latency.
 
-Half of it is keys of etcd's, which come from k3s's database, and half a database of SQL. Beside
-every step two clients of etcd's put and read small keys all the time, for nobody should notice.
+Half of the data is etcd keys imported from a k3s database, and half is an SQL database. During
+every step two etcd clients continuously put and read a small key, and should be barely affected.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options
 
 PROGRAM: Final = str(Path(sys.executable).with_name("dqlite-py"))
-MOST_MS: Final = 100  # that others may wait
-KEY_BYTES: Final = 1900  # an object of Kubernetes', so that two go into a page
+MOST_MS: Final = 100  # target for the latency of concurrent requests
+KEY_BYTES: Final = 1900  # the size of a Kubernetes object; two fit into a page
 ROW_BYTES: Final = 1000
-EVERY_S: Final = 0.005  # between two calls of a client
+EVERY_S: Final = 0.005  # pause between two calls of a probe
 STEP_S: Final = 1200.0
 QUIET_S: Final = 3.0
-ENDING_BYTES: Final = 300  # of standard error that are shown
+ENDING_BYTES: Final = 300  # how much of the end of standard error is shown
 
 
-# --- what comes in --------------------------------------------------------------------------------
+# --- input data -----------------------------------------------------------------------------------
 def make_state_db(path: Path, size_bytes: int) -> None:
-    """Write a database as k3s has it, of about this size; half of each value can be packed."""
+    """Write a k3s database of about ``size_bytes``, with values that compress to half."""
     rng = random.Random(1)
 
     def rows() -> Iterator[tuple[Any, ...]]:
@@ -56,7 +56,7 @@ def make_state_db(path: Path, size_bytes: int) -> None:
 
 
 def make_dump(path: Path, size_bytes: int) -> int:
-    """Write SQL as sqlite3 dumps it, of about this size; return how many rows it has."""
+    """Write an sqlite3 dump of about ``size_bytes`` and return its number of rows."""
     rng, count = random.Random(2), size_bytes // ROW_BYTES
     with path.open("w") as file:
         file.write("BEGIN TRANSACTION;\n")
@@ -68,9 +68,9 @@ def make_dump(path: Path, size_bytes: int) -> int:
     return count
 
 
-# --- others ---------------------------------------------------------------------------------------
+# --- latency probes -------------------------------------------------------------------------------
 class Others:
-    """Clients of one server that put and read, each on a connection of its own."""
+    """Two threads that put and read a key on separate connections and record the latencies."""
 
     def __init__(self, server: ServerProcess) -> None:
         self._clients = {kind: EtcdClient(server.address.client) for kind in ("put", "read")}
@@ -94,7 +94,7 @@ class Others:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Let them call until this is left."""
+        """Run the probes until the context exits."""
         for thread in self._threads:
             thread.start()
         try:
@@ -108,7 +108,7 @@ class Others:
 
 
 def waited_ms(taken_s: Sequence[float]) -> dict[str, float]:
-    """Return the median, the 99th percentile and the slowest of some calls."""
+    """Return the median, p99 and maximum of the latencies, in milliseconds."""
     ordered = sorted(taken_s) or [0.0]
     places = {"p50": len(ordered) // 2, "p99": len(ordered) * 99 // 100, "slowest": -1}
     return {name: round(1000 * ordered[place], 1) for name, place in places.items()}
@@ -116,7 +116,7 @@ def waited_ms(taken_s: Sequence[float]) -> dict[str, float]:
 
 # --- steps ----------------------------------------------------------------------------------------
 class Course:
-    """Takes one step after the other, and notes what each took."""
+    """Runs the steps of the benchmark and records the time, memory and latencies of each."""
 
     def __init__(self, cluster: Cluster, results: Result, say: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -125,7 +125,7 @@ class Course:
         self.others: Others | None = None
 
     def command(self, name: str, *words: str, stdin: Path | None = None) -> None:
-        """Run a command of the product's to its end."""
+        """Run a ``dqlite-py`` command to completion as one measured step."""
         with self.step(name) as row, open(stdin or "/dev/null", "rb") as source:
             process = subprocess.Popen(
                 [PROGRAM, *words], stdin=source, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
@@ -141,7 +141,9 @@ class Course:
 
     @contextmanager
     def step(self, name: str) -> Iterator[Result]:
-        """Measure what is done within; the row may be added to."""
+        """Measure the body of the ``with`` block as one step; the caller may add to the yielded
+        row.
+        """
         for server in self._cluster.running():
             forget_peak(server.pid)
         others = self.others
@@ -160,10 +162,10 @@ class Course:
 
 
 def watched_to_its_end(process: subprocess.Popen[bytes]) -> int:
-    """Return how many MB a process had at most; what it has at its very end may be missed."""
+    """Wait for a process and return its peak memory in MiB. A last-moment peak may be missed."""
     most_bytes, deadline_s = 0, time.monotonic() + STEP_S
     while process.poll() is None and time.monotonic() < deadline_s:
-        with suppress(OSError, StopIteration):  # it has just ended
+        with suppress(OSError, StopIteration):  # the process has just exited
             most_bytes = peak_bytes(process.pid)
         with suppress(subprocess.TimeoutExpired):
             process.wait(0.05)
@@ -173,9 +175,9 @@ def watched_to_its_end(process: subprocess.Popen[bytes]) -> int:
 def measure(
     size_bytes: int, results: Result, say: Callable[[str], None], elsewhere: Path | None = None
 ) -> None:
-    """Take ``size_bytes`` through all steps; ``results`` gets ``steps`` and ``failed``.
+    """Run all steps with ``size_bytes`` of data, and add ``steps`` and ``failed`` to ``results``.
 
-    Servers behind the first keep their data ``elsewhere``, as they would on machines of their own.
+    The second and third server keep their data in ``elsewhere``, to imitate separate machines.
     """
     results |= {"steps": [], "failed": []}
     began_s = time.monotonic()
@@ -193,7 +195,7 @@ def _measure(
     state_db, dump = folder / "state.db", folder / "dump.sql"
     make_state_db(state_db, size_bytes // 2)
     results["rows"] = make_dump(dump, size_bytes // 2)
-    # On one machine all are slow at once.
+    # Long timeouts, because all members share one machine.
     options = Options(heartbeat_ms=300, election_ms=3000, extra=("--sql-statement-timeout=30m",))
     with Cluster(size=3, directory=folder / "cluster", options=options) as cluster:
         course = Course(cluster, results, say)
@@ -220,7 +222,7 @@ def _measure(
 
 
 def _with_all(course: Course, cluster: Cluster, folder: Path, dump: Path) -> None:
-    """Take the steps that three servers are there for."""
+    """Run the steps that need all three servers."""
     first, *_, last = cluster.members
     at, saved = f"--endpoints={first.address.client}", str(folder / "saved.zip")
 
@@ -243,7 +245,7 @@ def _with_all(course: Course, cluster: Cluster, folder: Path, dump: Path) -> Non
 
 
 def _forget(survivor: ServerProcess, lost: ServerProcess) -> None:
-    """Remove a member that is gone."""
+    """Remove a lost member from the cluster."""
     members = survivor.client.members().members
     number = next(one.ID for one in members if one.name == lost.name)
     survivor.client.call(rpc_pb2.MemberRemoveRequest(ID=number))
@@ -251,7 +253,7 @@ def _forget(survivor: ServerProcess, lost: ServerProcess) -> None:
 
 # --- the report -----------------------------------------------------------------------------------
 def markdown(results: Result) -> str:
-    """Return the report."""
+    """Format the results as a Markdown report."""
     took = f" It took {results['took_s']} s." if "took_s" in results else ""
     lines = [
         f"# Data in and out, {results['when']}",

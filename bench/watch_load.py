@@ -1,9 +1,9 @@
-"""Watch fan-out: many watchers of one prefix, and puts under it as fast as they are delivered.
+"""A watch fan-out load: many watchers of one prefix, and puts as fast as they are delivered.
 
-``python -m bench.watch_load --help``. Each of ``--writers`` puts waits until its event has reached
-every watcher, so the rate is one that the server keeps up for ever, and nothing piles up. Each
-watcher is a Watch stream of its own. Prints ``ready`` when all watches are confirmed, waits for a
-line on standard input, then works for ``--seconds`` and prints its figures as JSON.
+See ``python -m bench.watch_load --help``. Each of ``--writers`` concurrent puts waits until its
+event has reached every watcher, so the measured rate is sustainable and no backlog builds up. Each
+watcher has its own Watch stream. The program prints ``ready`` when all watches are created, waits
+for a line on standard input, runs for ``--seconds``, and prints its results as JSON.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SETTLE_TIMEOUT_S = 15.0
 
 
 class Stamped(Requests):
-    """Puts of rotating keys; a value tells when it was made, the rest is random."""
+    """Generates puts of rotating keys whose values start with a timestamp."""
 
     def __init__(self, seed: int) -> None:
         super().__init__("put", seed)
@@ -59,7 +59,7 @@ class Stamped(Requests):
         self._number = 0
 
     def next(self, _stream: int) -> bytes:
-        """Return the request to be sent on a stream."""
+        """Return a serialized put whose value carries the current time."""
         self._number += 1
         stamp = STAMP_MARK + b"%0*d" % (STAMP_DIGITS, time.perf_counter_ns())
         value = stamp + self._draw.randbytes(VALUE_BYTES - len(stamp))
@@ -79,19 +79,20 @@ def varint_at(message: bytes, at: int) -> tuple[int, int]:
 
 
 def fields_of(message: bytes) -> list[int]:
-    """Return the field numbers of a protobuf message's top level, in its order."""
+    """Return the numbers of a protobuf message's top-level fields, in order."""
     at, numbers = 0, []
     while at < len(message):
         tag, at = varint_at(message, at)
         numbers.append(tag >> 3)
-        length, at = varint_at(message, at)  # a WatchResponse has varints and lengths only
+        # A WatchResponse has only varint and length-delimited fields.
+        length, at = varint_at(message, at)
         if tag & 7 == 2:
             at += length
     return numbers
 
 
 class Watchers(asyncio.Protocol):
-    """``count`` Watch streams on one connection; ``progress`` is called when events came."""
+    """A connection with ``count`` Watch streams, which calls ``progress`` when events arrive."""
 
     def __init__(self, authority: str, count: int, progress: Callable[[], None]) -> None:
         self._block = header_block(WATCH_PATH, authority)
@@ -109,7 +110,8 @@ class Watchers(asyncio.Protocol):
         self.failure = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is no subclass of it
+        # uvloop's transport is not a subclass of asyncio's.
+        self._transport = cast("asyncio.Transport", transport)
         create = bytes_field(1, bytes_field(1, PREFIX) + bytes_field(2, PREFIX_END))
         out = [opening()]
         for stream in self.delivered:
@@ -152,7 +154,7 @@ class Watchers(asyncio.Protocol):
         self._progress()
 
     def _take(self, stream: int, payload: bytes) -> None:
-        """Take the messages that are complete; one may come in several frames."""
+        """Append a DATA payload to its stream's buffer and handle every complete message."""
         rest = self._bodies.pop(stream, b"") + payload
         while len(rest) >= 5:
             end = 5 + int.from_bytes(rest[1:5], "big")
@@ -164,21 +166,21 @@ class Watchers(asyncio.Protocol):
             self._bodies[stream] = rest
 
     def _message(self, stream: int, message: bytes) -> None:
-        # The same event comes once for each stream, in equal bytes where the ids are equal.
+        # Every stream gets the same bytes for an event, so parse only the first copy.
         if message != self._last_message:
             fields = fields_of(message)
             if CANCELED_FIELD in fields:
                 self._fail(f"the server cancelled a watch: {message!r}")
             self.created += CREATED_FIELD in fields
             self._last_events = fields.count(EVENTS_FIELD)
-            # A creation is counted whenever it comes, so it must not be remembered.
+            # Every "created" response must be counted, so it is not cached.
             self._last_message = b"" if CREATED_FIELD in fields else message
         self.delivered[stream] += self._last_events
         if stream == 1 and self._last_events:
             self._note_latency(message)
 
     def _note_latency(self, message: bytes) -> None:
-        """Note how long ago the put of the last event in a message was made."""
+        """Record the time since the put that caused the last event in a message."""
         at = message.rfind(STAMP_MARK)
         if at >= 0:
             digits = message[at + len(STAMP_MARK) : at + len(STAMP_MARK) + STAMP_DIGITS]
@@ -190,18 +192,18 @@ class Watchers(asyncio.Protocol):
 
 
 class PacedWriter(Connection):
-    """Puts of which no more than ``width`` have not yet reached every watcher."""
+    """A put connection that limits the number of puts not yet delivered to every watcher."""
 
     delivered = 0
 
     @property
     def sent(self) -> int:
-        """How many puts were sent."""
+        """The number of puts sent so far."""
         return (self._next_stream - 1) // 2
 
     @property
     def acknowledged(self) -> int:
-        """How many puts were answered, well or not."""
+        """The number of puts that have a response, successful or not."""
         return self.sent - len(self._started)
 
     def _start(self, count: int) -> bytes:
@@ -211,7 +213,7 @@ class PacedWriter(Connection):
         return super()._start(min(count, room))
 
     def release(self, delivered: int) -> None:
-        """Send what may be sent now that ``delivered`` events have reached every watcher."""
+        """Send further puts now that ``delivered`` events have reached every watcher."""
         if delivered > self.delivered:
             self.delivered = delivered
             owed, self._owed = self._owed, 0
@@ -220,7 +222,7 @@ class PacedWriter(Connection):
 
 
 class FanOut:
-    """The watchers, the writer, and what couples them."""
+    """Coordinates the watchers and the writer of a fan-out load."""
 
     def __init__(self, writers: int) -> None:
         self.writers = writers
@@ -234,7 +236,7 @@ class FanOut:
             self.writer.release(self.slowest())
 
     def slowest(self) -> int:
-        """Return how many events the watcher with the fewest has got."""
+        """Return the number of events that the slowest watcher has received."""
         return min(min(each.delivered.values()) for each in self.watchers)
 
     def total(self) -> int:
@@ -244,7 +246,9 @@ class FanOut:
         return next((each.failure for each in self.watchers if each.failure), "")
 
     async def until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait for a condition that changes with progress; return whether it came true."""
+        """Wait until ``condition`` holds, a watcher fails or time runs out; return whether it
+        holds.
+        """
         deadline = time.monotonic() + timeout_s
         while not condition() and not self.failure():
             self.changed.clear()
@@ -254,11 +258,11 @@ class FanOut:
             try:
                 await asyncio.wait_for(self.changed.wait(), min(left_s, 0.1))
             except TimeoutError:
-                continue  # the writer's answers do not set the event
+                continue  # the writer's responses do not set the event, so poll
         return condition()
 
     async def watch(self, endpoints: list[str], count: int, connections_each: int) -> None:
-        """Open ``count`` watches over the endpoints; return when all are confirmed."""
+        """Open ``count`` watches across the endpoints, and wait until all are created."""
         loop = asyncio.get_running_loop()
         places = endpoints * connections_each
         share, rest = divmod(count, len(places))
@@ -275,7 +279,7 @@ class FanOut:
             raise SystemExit(f"not all watches were confirmed {self.failure()}")
 
     async def work(self, leader: str, seconds: float) -> dict[str, Any]:
-        """Put for ``seconds``; then wait until every acknowledged put has reached everybody."""
+        """Put for ``seconds``, then wait until every acknowledged put has reached all watchers."""
         loop = asyncio.get_running_loop()
         host, port = leader.rsplit(":", 1)
         seed = int.from_bytes(os.urandom(4), "big")

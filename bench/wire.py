@@ -1,6 +1,6 @@
-"""The requests of the load generators, as bytes: HTTP/2 frames, HPACK and protobuf by hand.
+"""Hand-encoded requests for the load generators: HTTP/2 frames, HPACK and protobuf.
 
-They are made by hand because a generator must cost far less than the server that it measures.
+They are encoded by hand because a generator must cost far less than the server that it measures.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ METHODS = {
     "serializable": "/etcdserverpb.KV/Range",
 }
 SERIALIZABLE_FIELD = b"\x38\x01"
-TARGET_MOD = b"\x10\x02"  # of a Compare
-MOD_REVISION = b"\x30"  # the tag of what it is compared with
+TARGET_MOD = b"\x10\x02"  # the ``target`` field of a Compare
+MOD_REVISION = b"\x30"  # the tag of a Compare's ``mod_revision`` field
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
@@ -36,14 +36,14 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def opening() -> bytes:
-    """Return what a client sends first, with windows that do not hold the server back."""
+    """Return the client's connection preface, with windows too large to throttle the server."""
     settings = struct.pack(">HI", INITIAL_WINDOW_SETTING, BIG_WINDOW_BYTES)
     window = struct.pack(">I", BIG_WINDOW_BYTES)
     return PREFACE + frame(SETTINGS, 0, 0, settings) + frame(WINDOW_UPDATE, 0, 0, window)
 
 
 def header_block(path: str, authority: str) -> bytes:
-    """Return request headers as HPACK that leaves the dynamic table alone (RFC 7541)."""
+    """Return HPACK-encoded request headers that do not use the dynamic table (RFC 7541)."""
 
     def text(value: str) -> bytes:
         assert len(value) < 127
@@ -79,7 +79,7 @@ def bytes_field(number: int, value: bytes) -> bytes:
 
 
 def prefixed(message: bytes) -> bytes:
-    """Return a message with gRPC's five bytes before it."""
+    """Prepend gRPC's five-byte length prefix to a message."""
     return b"\x00" + struct.pack(">I", len(message)) + message
 
 
@@ -94,7 +94,7 @@ def request(kind: str, key: bytes, value: bytes) -> bytes:
 
 
 def update(key: bytes, value: bytes, mod_revision: int) -> bytes:
-    """Return a TxnRequest as kube-apiserver's: put if the key is as it was last seen, else read."""
+    """Return kube-apiserver's update transaction: put if the mod revision matches, else read."""
     compare = TARGET_MOD + bytes_field(3, key) + MOD_REVISION + varint(mod_revision)
     put = bytes_field(2, request("put", key, value))
     read = bytes_field(1, request("range", key, b""))
@@ -107,7 +107,7 @@ def rotating_key(number: int) -> bytes:
 
 
 def pairs(seed: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield rotating keys with random values for ever."""
+    """Yield rotating keys with random values forever."""
     draw = random.Random(seed)
     pool = draw.randbytes(RANDOM_POOL_BYTES)
     number = draw.randrange(KEY_COUNT)

@@ -1,4 +1,4 @@
-"""What SQLite alone needs is measured on all keys and all of their changes."""
+"""The SQLite-only benchmark covers all keys and their complete history."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from bench import alone
 
 
-def test_the_list_and_the_history_are_read_whole(capsys: pytest.CaptureFixture[str]) -> None:
+def test_listing_and_hashing_read_every_row(capsys: pytest.CaptureFixture[str]) -> None:
     connection = apsw.Connection(":memory:")
     alone.fill(connection, 700)
     assert sum(alone.pieces(connection)) == 700

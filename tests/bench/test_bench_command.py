@@ -33,7 +33,7 @@ def test_an_unknown_name_is_refused(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_server_that_does_not_start_fails_the_command_and_is_named(
+def test_a_server_that_fails_to_start_is_reported_and_fails_the_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refuse(*_: object) -> tuple[float, float]:
@@ -45,7 +45,7 @@ def test_a_server_that_does_not_start_fails_the_command_and_is_named(
     assert written(tmp_path)["cold_start_s"] == {"dqlite": []}
 
 
-def test_a_run_that_is_broken_off_shows_what_it_had(
+def test_an_interrupted_run_reports_its_partial_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers = iter([(0.3, 0.4)])
@@ -64,7 +64,7 @@ def test_a_report_names_what_was_measured(
     assert f"| {own} | etcd 3.5.1 | etcd 3.7.3 | {own} |" in capsys.readouterr().out
 
 
-def test_a_python_that_can_not_run_the_server_is_refused(
+def test_a_python_that_cannot_run_the_server_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(tmp_path, "--python=/bin/false") == 2
@@ -73,7 +73,9 @@ def test_a_python_that_can_not_run_the_server_is_refused(
     assert "No such file or directory" in capsys.readouterr().err
 
 
-def test_rounds_alternate_who_begins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rounds_alternate_the_order_of_products(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     order: list[str] = []
 
     def start(product: Any) -> tuple[float, float]:

@@ -1,4 +1,4 @@
-"""The cost of inserts in several databases is counted on real servers."""
+"""The cost of inserts into several databases is measured on real servers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.kit.processes import Cluster
 pytestmark = pytest.mark.process
 
 
-def test_each_insert_costs_the_leader_something() -> None:
+def test_inserts_have_a_measurable_cost_on_the_leader() -> None:
     with Cluster(size=1) as cluster:
         cluster.start()
         found = measure(cluster, count=2, seconds=0.5)

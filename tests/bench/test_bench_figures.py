@@ -1,4 +1,4 @@
-"""What the bench reads from tools and the kernel, and that nothing becomes a made-up zero."""
+"""The benchmark parses tool output and kernel counters, and never reports a made-up zero."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def peers(*sockets: Socket) -> dict[tuple[tuple[str, str], int], Socket]:
     return {(socket.ends, socket.inode): socket for socket in sockets}
 
 
-def test_h2loads_answers_and_times_are_read() -> None:
+def test_h2load_counts_and_latencies_are_parsed() -> None:
     seen = h2load.parsed(H2LOAD_OUTPUT, H2LOAD_LOG)
     assert seen == h2load.Seen(1.5, 4, 1, 90, [0.00173, 0.003148, 0.0009])
 
@@ -68,19 +68,19 @@ def test_h2load_without_a_result_is_a_failure() -> None:
         h2load.parsed("Could not connect to host", "")
 
 
-def test_a_missing_h2load_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_missing_h2load_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(CannotMeasure, match="nghttp2-client"):
         h2load.run([member()], "put", 1, 0.1)
 
 
-def test_a_missing_ss_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_missing_ss_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(CannotMeasure, match="iproute2"):
         counters.read_peer_sockets([1])
 
 
-def test_reads_that_brought_trailers_only_are_errors_though_http_says_200() -> None:
+def test_trailers_only_reads_are_errors_despite_http_200() -> None:
     message = request("range", b"k", b"")
     answered = h2load.Seen(1.0, done=100, not_2xx=0, answer_bytes=100 * 300, latencies_s=[])
     assert h2load.unanswered(member(b"x" * 295), "range", message, answered) == 0
@@ -94,7 +94,7 @@ def test_streams_are_spread_with_the_leader_first() -> None:
     assert spread(members, 1) == [(members[0], 1)]
 
 
-def test_h2loads_command_asks_for_one_connection_with_many_streams() -> None:
+def test_the_h2load_command_uses_one_connection_with_many_streams() -> None:
     command = h2load.command(member(), "range", 22, 2.5, Path("scratch"))
     assert "--clients=1" in command
     assert "--max-concurrent-streams=22" in command
@@ -102,27 +102,27 @@ def test_h2loads_command_asks_for_one_connection_with_many_streams() -> None:
     assert command[-1] == "http://127.0.0.1:1" + METHODS["range"]
 
 
-def test_peer_sockets_are_read_with_an_end_that_sent_nothing() -> None:
+def test_peer_sockets_are_parsed_including_one_that_sent_nothing() -> None:
     assert counters.peer_sockets(SS_OUTPUT) == [
         Socket(("127.0.0.1:42204", "127.0.0.1:29962"), 11, 42958),
         Socket(("127.0.0.1:29962", "127.0.0.1:42204"), 12, 0),
     ]
 
 
-def test_peer_bytes_are_what_was_sent_since_and_tell_of_ends_that_are_gone() -> None:
+def test_peer_bytes_are_differences_and_closed_sockets_are_counted() -> None:
     ends, others, gone = ("a", "b"), ("b", "a"), ("c", "d")
     before = reading(peers=peers(Socket(ends, 11, 100), Socket(gone, 13, 7)))
     after = reading(peers=peers(Socket(ends, 11, 400), Socket(others, 12, 50)))
     assert counters.peer_bytes(before, after) == (350, 300, 1)
 
 
-def test_the_disks_sectors_are_found_by_the_devices_number() -> None:
+def test_disk_sectors_are_found_by_device_number() -> None:
     table = "   7 0 loop0 0 0 0 0 0 0 0\n 254 0 vda 1 2 3 4 5 6 10 8 9\n"
     assert counters.disk_bytes_written(table, os.makedev(254, 0)) == 5120
     assert counters.disk_bytes_written(table, os.makedev(8, 1)) is None
 
 
-def test_costs_of_puts_are_per_revision_and_reads_per_answer() -> None:
+def test_costs_are_per_revision_for_puts_and_per_response_for_reads() -> None:
     before = reading()
     after = reading(
         at_s=10.0, members_cpu_s=2.0, leader_cpu_s=1.0, machine_cpu_s=4.0, own_cpu_s=1.0,
@@ -135,19 +135,19 @@ def test_costs_of_puts_are_per_revision_and_reads_per_answer() -> None:
     assert counters.costs(before, after, 500, "range", [])["cpu_s_per_1000"] == 4.0
 
 
-def test_a_load_that_nobody_answered_has_no_costs() -> None:
+def test_a_load_without_responses_has_no_costs() -> None:
     with pytest.raises(CannotMeasure):
         counters.costs(reading(), reading(), 0, "range", [])
     with pytest.raises(CannotMeasure):
         counters.costs(reading(), reading(), 10, "put", [])
 
 
-def test_no_disk_counter_gives_no_disk_figure() -> None:
+def test_a_missing_disk_counter_gives_no_disk_cost() -> None:
     after = reading(at_s=1.0, disk_bytes=None, revision=2)
     assert counters.costs(reading(), after, 1, "put", [])["disk_bytes_per_call"] is None
 
 
-def test_latencies_of_nothing_are_no_zeros() -> None:
+def test_latencies_without_calls_are_none_rather_than_zero() -> None:
     found = summary([], 3, 1.0)
     assert (found["p50_ms"], found["p99_ms"], found["errors"]) == (None, None, 3)
 
@@ -180,7 +180,7 @@ def test_an_update_is_what_kube_apiserver_sends() -> None:
     )
 
 
-def test_updates_go_on_from_the_revision_last_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_updates_compare_the_revision_of_the_last_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         load, "revisions", lambda _: {load.rotating_key(number): 5 for number in range(KEY_COUNT)}
     )

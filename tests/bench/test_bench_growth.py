@@ -19,7 +19,7 @@ ASKED = "/etcdserverpb.KV/Range"
 
 @pytest.mark.process
 @pytest.mark.requires(ETCD)
-def test_every_step_is_measured_beside_etcd(
+def test_every_step_is_measured_on_both_products(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(growth, "AGAIN_S", 0.0)
@@ -40,7 +40,7 @@ def test_every_step_is_measured_beside_etcd(
     assert report.read_text().count(f" | {KEYS:,} | ") == len(steps)
 
 
-def test_steps_are_chosen_by_how_their_titles_begin(capfd: pytest.CaptureFixture[str]) -> None:
+def test_steps_are_selected_by_title_prefix(capfd: pytest.CaptureFixture[str]) -> None:
     found = growth.chosen("load,compaction")
     assert [step.title for step in found] == ["load, each key twice", "compaction"]
     assert growth.chosen("") == (*growth.STEPS, *growth.LARGE_STEPS)
@@ -61,7 +61,7 @@ def test_a_step_that_failed_is_named_and_has_no_ratio() -> None:
 
 
 @pytest.mark.process
-def test_an_error_is_no_answer() -> None:
+def test_an_error_response_fails_the_measurement() -> None:
     with Cluster(size=1) as cluster:
         (server,) = cluster.start().members
         with Caller(server.address.client, 30.0) as caller:

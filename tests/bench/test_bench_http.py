@@ -1,4 +1,4 @@
-"""What the report says of SQL over HTTP."""
+"""The report of the benchmark of SQL over HTTP."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from bench.over_http import LOADS, PEER, markdown
 
 
-def test_a_load_is_shown_beside_etcds_puts_or_as_failed() -> None:
+def test_a_load_is_compared_with_etcd_puts_or_shown_as_failed() -> None:
     inserts = next(title for title, load in LOADS.items() if load.path == "/db/execute")
     puts = [{"per_s": 1000.0, "cpu_us": 100.0, "mb_per_s": 0.5}] * 2
     half = [{"per_s": 500.0, "cpu_us": 250.0, "mb_per_s": 0.1}, {}]

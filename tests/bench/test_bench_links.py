@@ -1,4 +1,4 @@
-"""Puts on members that are apart: one short measurement, and its report."""
+"""The benchmark of puts over slow links: one short measurement, and its report."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def point(members: int, round_trip_ms: float, min_ms: float, per_s: float) -> di
     return {"members": members, "round_trip_ms": round_trip_ms, "1": load, "64": load}
 
 
-def test_the_best_round_stands_beside_the_model() -> None:
+def test_the_report_shows_the_best_round_and_the_model() -> None:
     points = [point(3, 0, 2.0, 400), point(3, 0, 1.5, 500), point(3, 50, 53.0, 18)]
     known = {"when": "today", "command": "c", "machine": "m", "settings": "s", "failed": []}
     text = markdown(known | {"links": points})

@@ -19,18 +19,18 @@ def source(file: str, number: int) -> str:
     return "while (item := self._jobs.get()) is not None:" if number == 104 else "work()"
 
 
-def test_each_threads_time_is_shared_among_the_samples_in_which_it_worked() -> None:
+def test_thread_time_is_divided_among_its_non_idle_samples() -> None:
     profile = profile_of(samples_in(RAW, source), {10: 40.0, 11: 6.0})
     assert dict(profile.own_functions) == pytest.approx({PUT: 30.0, RUN: 10.0, STEP: 6.0})
 
 
-def test_a_recursive_function_counts_once_with_what_it_calls() -> None:
+def test_a_recursive_function_counts_once_in_cumulative_time() -> None:
     profile = profile_of(samples_in(RAW, source), {10: 40.0, 11: 6.0})
     assert profile.whole_functions[PUT] == pytest.approx(30.0)
     assert profile.whole_functions[RUN] == pytest.approx(40.0)
 
 
-def test_packages_are_the_products_rooms_and_foreign_names() -> None:
+def test_frames_are_attributed_to_product_and_third_party_packages() -> None:
     profile = profile_of(samples_in(RAW, source), {10: 40.0, 11: 6.0})
     assert dict(profile.own_packages) == pytest.approx(
         {"dqlite_py/api": 30.0, "uv": 10.0, "dqlite_py/http/h2": 6.0}
@@ -40,7 +40,7 @@ def test_packages_are_the_products_rooms_and_foreign_names() -> None:
     assert Frame("f", "<string>").package == "string"
 
 
-def test_perfs_libraries_get_the_names_of_what_they_are() -> None:
+def test_perf_libraries_get_readable_names() -> None:
     report = """\
 # Overhead  Shared Object
     53.21%  libpython3.11.so.1.0

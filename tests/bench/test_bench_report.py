@@ -74,13 +74,13 @@ def test_a_load_that_failed_is_named_and_gives_no_zero() -> None:
     assert "- dqlite, round 0: rotating put c=64: n2 has ended" in text
 
 
-def test_a_load_that_always_failed_has_no_figure_and_no_ratio() -> None:
+def test_a_load_that_always_failed_has_no_value_and_no_ratio() -> None:
     found = results([broken("no h2load")], [point(200)])
     assert cells(markdown(found), "calls/s, c=64") == ["failed", "200", "-"]
     assert failures(found)
 
 
-def test_a_load_with_failed_calls_gives_no_figure() -> None:
+def test_a_load_with_failed_calls_gives_no_value() -> None:
     found = results([point(9000, errors=12)], [point(200)])
     text = markdown(found)
     assert cells(text, "calls/s, c=64") == ["failed", "200", "-"]
@@ -96,7 +96,7 @@ def test_lost_watch_events_are_a_failure() -> None:
     assert "5 events missing" in text
 
 
-def test_a_product_that_never_started_is_told_of() -> None:
+def test_a_product_that_never_started_is_reported() -> None:
     found = results([point(100)], [point(200)])
     found["rounds"].pop()
     found["failed"].append("etcd: three members: NeverHappened: n1 ended with 1")
@@ -117,17 +117,17 @@ def test_a_long_reason_is_cut_to_its_first_and_last_line() -> None:
     assert "c=64: it ended: ... OSError: full" in markdown(found)
 
 
-def test_a_busy_machine_is_said() -> None:
+def test_a_busy_machine_is_reported() -> None:
     found = results([point(100, others_cpu_percent=40.0)], [point(200)])
     assert "1 of 2 loads saw more than 5 %" in markdown(found)
 
 
-def test_closed_peer_connections_are_said() -> None:
+def test_closed_peer_connections_are_reported() -> None:
     found = results([point(100, peer_sockets_gone=2)], [point(200)])
     assert "In 1 loads of puts a connection between peers was closed" in markdown(found)
 
 
-def test_etcds_own_check_is_compared() -> None:
+def test_check_perf_results_are_compared() -> None:
     found = results([point(100)], [point(200)])
     verdict = {"load": "l", "per_s": 3000, "slowest_s": 0.5, "verdicts": ["x"]}
     found["check_perf"] = {"dqlite": verdict, "etcd": verdict | {"per_s": 2000}}

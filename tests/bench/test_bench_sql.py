@@ -11,7 +11,7 @@ from bench import sql
 
 
 @pytest.mark.process
-def test_every_load_runs_on_every_side(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_load_runs_on_every_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sides = {
         sql.PEER: sql.plain,
         "embedded": partial(sql.embedded, size=2),
@@ -32,7 +32,7 @@ def test_every_load_runs_on_every_side(tmp_path: Path, monkeypatch: pytest.Monke
         assert all(figures[side][0] > 0 for side in sides), figures
 
 
-def test_a_ratio_is_the_median_of_each_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_ratio_is_the_median_of_the_per_round_ratios(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sql, "SIDES", {sql.PEER: None, "ours": None})
     results = {
         "when": "now",

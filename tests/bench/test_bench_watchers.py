@@ -1,4 +1,4 @@
-"""The watch generator's client: it counts what arrives, however the bytes are cut."""
+"""The watch load generator counts what arrives, however the bytes are split."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 
 
 class Transport:
-    """Keeps what is written."""
+    """A fake transport that records what is written."""
 
     def __init__(self) -> None:
         self.written = b""
@@ -46,7 +46,7 @@ def created() -> bytes:
     return bytes(rpc.WatchResponse(created=True, watch_id=300).SerializeToString())
 
 
-def test_a_responses_fields_are_told_apart() -> None:
+def test_the_fields_of_a_response_are_identified() -> None:
     header = rpc.ResponseHeader(cluster_id=1 << 63, revision=7)
     message = rpc.WatchResponse(header=header, watch_id=300, events=[kv.Event()] * 3)
     assert fields_of(message.SerializeToString()) == [1, 2, 11, 11, 11]
@@ -65,7 +65,7 @@ def test_creations_and_events_are_counted_for_each_stream() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 7, 64])
-def test_a_message_is_whole_however_the_bytes_are_cut(size: int) -> None:
+def test_a_message_is_reassembled_from_any_split(size: int) -> None:
     client = watchers()
     message = prefixed(events(2))
     data = b"".join(
@@ -99,13 +99,13 @@ def answer(stream: int) -> bytes:
     return frame(DATA, 0, stream, prefixed(b"")) + frame(HEADERS, END_STREAM, stream, b"\x88")
 
 
-def test_no_more_puts_are_under_way_than_have_reached_every_watcher() -> None:
+def test_undelivered_puts_are_limited_to_the_concurrency() -> None:
     async def scene() -> list[int]:
         writer, transport = PacedWriter(b"", Stamped(1), 4), Transport()
         writer.connection_made(transport)  # type: ignore[arg-type]
         seen = [writer.sent]
         writer.data_received(b"".join(answer(stream) for stream in (1, 3, 5)))
-        seen.append(writer.sent)  # answered, yet not delivered
+        seen.append(writer.sent)  # acknowledged, but not yet delivered to the watchers
         writer.release(2)
         seen.append(writer.sent)
         writer.release(2)
@@ -117,7 +117,7 @@ def test_no_more_puts_are_under_way_than_have_reached_every_watcher() -> None:
     assert asyncio.run(scene()) == [4, 4, 6, 7, 3]
 
 
-def test_the_slowest_watcher_decides() -> None:
+def test_the_slowest_watcher_paces_the_writer() -> None:
     async def scene() -> int:
         fan_out = FanOut(4)
         fan_out.watchers = [watchers(1), watchers(2)]
@@ -128,7 +128,7 @@ def test_the_slowest_watcher_decides() -> None:
     assert asyncio.run(scene()) == 5
 
 
-def test_a_call_answered_by_trailers_alone_is_an_error() -> None:
+def test_a_trailers_only_response_is_an_error() -> None:
     async def scene() -> tuple[int, int]:
         load, transport = Connection(b"", Requests("put", 1), 2), Transport()
         load.recording = True

@@ -1,4 +1,4 @@
-"""Locks and elections over real stores on virtual time: one member, or three."""
+"""Fixtures that serve locks and elections from one or three real stores, on virtual time."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.single_replica import SingleReplica
 
 ELECTION_TIMEOUT_S = 1.0
-QUIET_S = 1.0  # virtual; enough for anything but an election or an expiry
-GONE_S = 20.0  # virtual; enough for an election and an expiry of short leases
+QUIET_S = 1.0  # virtual time; long enough for anything but an election or an expiry
+GONE_S = 20.0  # virtual time; long enough for an election and for short leases to expire
 
 
 class Calls:
-    """Calls as a client of one member makes them."""
+    """A client of one member, with a short method for each call."""
 
     def __init__(self, routes: dict[str, Route]) -> None:
         self.routes = routes
@@ -104,7 +104,7 @@ class Calls:
 
 
 class Stack:
-    """The services on one replica that locks are made of."""
+    """The KV, lease, watch and lock services of one replica."""
 
     def __init__(
         self, replica: ReplicaPort, machine: EtcdStateMachine, keys: KvService | None = None
@@ -135,7 +135,7 @@ class Stack:
 
 
 class Site:
-    """One member, its contenders, and what became of them."""
+    """A single member with its client and the background calls of a test."""
 
     def __init__(self, group: asyncio.TaskGroup) -> None:
         self.group = group
@@ -146,14 +146,14 @@ class Site:
         self.tasks = [group.create_task(work) for work in self.stack.running()]
 
     def start(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Let a call go on beside the scene; its error is not the scene's."""
+        """Run a call in the background. Its error does not fail the test."""
         task = asyncio.get_running_loop().create_task(work)
         self.tasks.append(task)
         return task
 
 
 def on_one_member(scene: Callable[[Site], Awaitable[None]]) -> None:
-    """Play a scene on a lone member, on virtual time."""
+    """Run a test scenario on a single member, on virtual time."""
 
     async def main() -> None:
         async with asyncio.TaskGroup() as group:
@@ -190,7 +190,7 @@ class LockCluster(SimCluster):
 def on_three_members(
     folder: Path, seed: int, scene: Callable[[LockCluster], Awaitable[None]]
 ) -> None:
-    """Play a scene on three members, on virtual time, network and disk."""
+    """Run a test scenario on three members, with virtual time, network and disk."""
 
     async def main() -> None:
         cluster = LockCluster(seed, folder)

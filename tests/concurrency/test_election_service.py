@@ -19,7 +19,7 @@ def text_of(raised: pytest.ExceptionInfo[GrpcError]) -> str:
     return raised.value.text
 
 
-def test_who_campaigns_first_leads_until_he_resigns() -> None:
+def test_the_first_candidate_leads_until_it_resigns() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         for lease in (0xA, 0xB):
@@ -34,13 +34,13 @@ def test_who_campaigns_first_leads_until_he_resigns() -> None:
         second = await waiting
         assert (second.key, second.rev) == (b"e/b", 3)
         assert (await calls.leader(b"e")).value == b"two"
-        await calls.resign(first)  # has nothing to leave any more
+        await calls.resign(first)  # it has already resigned
         assert (await calls.leader(b"e")).value == b"two"
 
     on_one_member(scene)
 
 
-def test_a_leader_proclaims_and_nobody_else_does() -> None:
+def test_only_the_leader_can_proclaim() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         await calls.grant(1)
@@ -72,7 +72,7 @@ def test_a_leader_may_have_a_large_value(size_bytes: int) -> None:
     on_one_member(scene)
 
 
-def test_an_election_without_a_leader_says_so() -> None:
+def test_an_election_without_a_leader_raises_no_leader() -> None:
     async def scene(site: Site) -> None:
         with pytest.raises(GrpcError) as raised:
             await site.calls.leader(b"e")
@@ -84,7 +84,7 @@ def test_an_election_without_a_leader_says_so() -> None:
     on_one_member(scene)
 
 
-def test_a_campaign_made_again_keeps_its_place_and_takes_the_new_value() -> None:
+def test_a_repeated_campaign_keeps_its_position_and_updates_its_value() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         for lease in (1, 2, 3):
@@ -121,7 +121,7 @@ def test_a_candidate_whose_lease_has_ended_does_not_lead() -> None:
     on_one_member(scene)
 
 
-def test_a_candidate_who_gives_up_leaves_the_line() -> None:
+def test_a_cancelled_candidate_leaves_the_queue() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         await calls.grant(1)
@@ -136,7 +136,7 @@ def test_a_candidate_who_gives_up_leaves_the_line() -> None:
     on_one_member(scene)
 
 
-def test_an_observer_is_told_of_each_value_and_of_each_leader_in_order() -> None:
+def test_an_observer_gets_each_value_and_each_leader_in_order() -> None:
     async def scene(site: Site) -> None:
         calls, seen = site.calls, []  # type: tuple[Any, list[bytes]]
         for lease in (1, 2):
@@ -148,7 +148,7 @@ def test_an_observer_is_told_of_each_value_and_of_each_leader_in_order() -> None
         second = site.start(calls.campaign(b"e", 2, b"two"))
         await asyncio.sleep(QUIET_S)
         await calls.proclaim(first, b"one again")
-        await calls.put(b"e0")  # of another name
+        await calls.put(b"e0")  # a key outside this election
         await asyncio.sleep(QUIET_S)
         late: list[bytes] = []
         site.start(calls.observe(b"e", late))
@@ -165,7 +165,7 @@ def test_an_observer_is_told_of_each_value_and_of_each_leader_in_order() -> None
     on_one_member(scene)
 
 
-def test_an_observer_goes_on_after_compaction_and_repeats_nothing() -> None:
+def test_an_observer_continues_after_compaction_without_duplicates() -> None:
     async def scene(site: Site) -> None:
         calls, seen = site.calls, []  # type: tuple[Any, list[bytes]]
         await calls.grant(1)

@@ -14,7 +14,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.concurrency.lock_site import QUIET_S, Site, on_one_member
 
 
-def test_the_key_is_etcds_and_whoever_holds_the_lock_gets_it_again_at_once() -> None:
+def test_the_key_has_the_etcd_format_and_locking_again_returns_immediately() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         await calls.grant(0x1F2E)
@@ -52,7 +52,7 @@ def test_waiters_get_the_lock_in_the_order_of_their_arrival() -> None:
     on_one_member(scene)
 
 
-def test_each_waiter_watches_the_one_before_it_only() -> None:
+def test_each_waiter_watches_only_its_predecessor() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         for lease in range(1, 6):
@@ -61,7 +61,8 @@ def test_each_waiter_watches_the_one_before_it_only() -> None:
             await asyncio.sleep(0.01)
         contenders = site.tasks[2:]
         assert [task.done() for task in contenders] == [True, False, False, False, False]
-        # The key of the third goes: the fourth now follows the second and has no lock too early.
+        # The third waiter's key is deleted: the fourth now watches the second and does not get the
+        # lock.
         await calls.revoke(3)
         await asyncio.sleep(QUIET_S)
         assert [task.done() for task in contenders] == [True, False, False, False, False]
@@ -71,7 +72,7 @@ def test_each_waiter_watches_the_one_before_it_only() -> None:
         assert [task.done() for task in contenders] == [True, True, False, False, False]
         await calls.unlock(b"l/2")
         await asyncio.sleep(QUIET_S)
-        # Its turn has come, and it learns that its lease had ended.
+        # It reaches the front of the queue and finds that its lease has ended.
         with pytest.raises(GrpcError, match="mutex: session is expired"):
             contenders[2].result()
         assert [task.done() for task in contenders[3:]] == [True, False]
@@ -79,7 +80,7 @@ def test_each_waiter_watches_the_one_before_it_only() -> None:
     on_one_member(scene)
 
 
-def test_a_lease_that_ends_gives_the_lock_to_the_next() -> None:
+def test_an_expired_lease_passes_the_lock_to_the_next_waiter() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         await calls.grant(1, ttl_s=5)
@@ -93,7 +94,7 @@ def test_a_lease_that_ends_gives_the_lock_to_the_next() -> None:
     on_one_member(scene)
 
 
-def test_who_brings_no_lease_is_given_one_of_a_minute() -> None:
+def test_a_caller_without_a_lease_gets_one_of_sixty_seconds() -> None:
     async def scene(site: Site) -> None:
         began_s = asyncio.get_running_loop().time()
         first = await site.calls.lock(b"l")
@@ -105,7 +106,7 @@ def test_who_brings_no_lease_is_given_one_of_a_minute() -> None:
     on_one_member(scene)
 
 
-def test_errors_are_etcds_with_the_code_that_its_inner_client_gives_them() -> None:
+def test_errors_have_the_same_codes_as_in_etcd() -> None:
     async def scene(site: Site) -> None:
         with pytest.raises(GrpcError) as unknown:
             await site.calls.lock(b"l", 404)
@@ -126,7 +127,7 @@ def test_errors_are_etcds_with_the_code_that_its_inner_client_gives_them() -> No
     on_one_member(scene)
 
 
-def test_a_caller_who_gives_up_leaves_the_line_and_only_he() -> None:
+def test_a_cancelled_caller_removes_only_its_own_key() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         for lease in (1, 2, 3):
@@ -146,7 +147,7 @@ def test_a_caller_who_gives_up_leaves_the_line_and_only_he() -> None:
     on_one_member(scene)
 
 
-def test_a_second_call_of_the_same_lease_keeps_the_key_that_the_first_gives_up() -> None:
+def test_cancelling_keeps_the_key_if_another_call_has_the_same_lease() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         await calls.grant(1)
@@ -163,7 +164,7 @@ def test_a_second_call_of_the_same_lease_keeps_the_key_that_the_first_gives_up()
     on_one_member(scene)
 
 
-def test_a_key_that_was_made_anew_is_not_deleted_by_who_gives_the_old_one_up() -> None:
+def test_cancelling_does_not_delete_a_recreated_key() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         await calls.grant(1)
@@ -188,10 +189,10 @@ def test_a_key_that_was_made_anew_is_not_deleted_by_who_gives_the_old_one_up() -
     on_one_member(scene)
 
 
-def test_a_call_cancelled_while_it_enters_deletes_nothing() -> None:
+def test_a_call_cancelled_while_enqueueing_deletes_nothing() -> None:
     async def scene(site: Site) -> None:
-        # The answer to the transaction never comes, as when leadership is lost under it; the same
-        # lease may have entered on another member meanwhile.
+        # The transaction never returns, as when leadership is lost meanwhile. The same lease may
+        # have joined the queue through another member.
         calls = site.calls
         await calls.grant(1)
         plain = site.replica.write
@@ -212,7 +213,7 @@ def test_a_call_cancelled_while_it_enters_deletes_nothing() -> None:
     on_one_member(scene)
 
 
-def test_a_stopping_server_keeps_the_places_of_those_who_wait() -> None:
+def test_a_stopping_server_keeps_the_keys_of_waiters() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         await calls.grant(1)
@@ -229,7 +230,7 @@ def test_a_stopping_server_keeps_the_places_of_those_who_wait() -> None:
     on_one_member(scene)
 
 
-def test_a_wait_outlives_compaction_and_other_names() -> None:
+def test_a_wait_survives_compaction_and_ignores_other_lock_names() -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         for lease in (1, 2):
@@ -237,7 +238,7 @@ def test_a_wait_outlives_compaction_and_other_names() -> None:
         await calls.lock(b"l", 1)
         waiting = site.start(calls.lock(b"l", 2))
         await asyncio.sleep(QUIET_S)
-        for name in (b"l0", b"k", b"l/x"):  # beside the line, or a name below this one
+        for name in (b"l0", b"k", b"l/x"):  # keys next to the lock's prefix, and a nested lock name
             assert (await calls.lock(name, 1)).key == name + b"/1"
         last = (await calls.put(b"other")).header.revision
         await site.stack.kv.compact(rpc.CompactionRequest(revision=last))
@@ -245,12 +246,13 @@ def test_a_wait_outlives_compaction_and_other_names() -> None:
         assert not waiting.done()
         await calls.unlock(b"l/1")
         await asyncio.sleep(QUIET_S)
-        assert (await waiting).key == b"l/2"  # l/x/1 lies between, but came later
+        # l/x/1 is in the same key range, but was created later.
+        assert (await waiting).key == b"l/2"
 
     on_one_member(scene)
 
 
-def test_a_wait_does_not_ask_for_a_leader_all_the_time() -> None:
+def test_a_wait_does_not_poll_the_leader() -> None:
     async def scene(site: Site) -> None:
         call = CallContext({"hasleader": "true"})
         await site.calls.grant(1)

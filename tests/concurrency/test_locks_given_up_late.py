@@ -1,4 +1,4 @@
-"""A call that gives up waiting does not take the lock from who was given it for the same lease."""
+"""A cancelled call must not take the lock from another call with the same lease."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.kit.sim_scenes import isolate
 
 
 @pytest.mark.parametrize("turns", range(6))
-def test_a_call_made_again_gets_the_lock_and_keeps_it(turns: int) -> None:
+def test_a_retried_call_gets_the_lock_and_keeps_it(turns: int) -> None:
     async def scene(site: Site) -> None:
         calls = site.calls
         for lease in (1, 2, 3):
@@ -33,7 +33,7 @@ def test_a_call_made_again_gets_the_lock_and_keeps_it(turns: int) -> None:
         again = site.start(calls.lock(b"l", 2))
         for _ in range(turns):
             await asyncio.sleep(0)
-        first.cancel()  # its deadline has passed: the same client has called again
+        first.cancel()  # its deadline has passed, and the client has retried
         await asyncio.sleep(QUIET_S)
         if again.done() and again.exception() is None:
             assert again.result().key == b"l/2"
@@ -43,7 +43,7 @@ def test_a_call_made_again_gets_the_lock_and_keeps_it(turns: int) -> None:
     on_one_member(scene)
 
 
-def test_a_call_made_again_elsewhere_gets_the_lock_and_keeps_it(tmp_path: Path) -> None:
+def test_a_call_retried_on_another_member_gets_the_lock_and_keeps_it(tmp_path: Path) -> None:
     async def scene(cluster: LockCluster) -> None:
         leader: Any = cluster.leader
         follower, other = (m for m in cluster.members if m is not leader)
@@ -56,7 +56,8 @@ def test_a_call_made_again_elsewhere_gets_the_lock_and_keeps_it(tmp_path: Path) 
         await asyncio.sleep(0.5)
         isolate(cluster, follower)
         await other.calls.unlock(b"l/1")
-        assert (await other.calls.lock(b"l", 2)).key == b"l/2"  # its client has gone on here
+        # The client has retried on this member.
+        assert (await other.calls.lock(b"l", 2)).key == b"l/2"
         lost.cancel()
         await asyncio.sleep(0.5)
         cluster.network.heal()

@@ -48,7 +48,7 @@ def test_contenders_on_all_members_own_the_lock_one_after_the_other(
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_wait_survives_the_leader_and_ends_when_the_holders_lease_does(
+def test_a_wait_survives_a_leader_crash_and_ends_when_the_owners_lease_expires(
     tmp_path: Path, seed: int
 ) -> None:
     async def scene(cluster: LockCluster) -> None:
@@ -73,7 +73,7 @@ def test_a_wait_survives_the_leader_and_ends_when_the_holders_lease_does(
     on_three_members(tmp_path, seed, scene)
 
 
-def test_a_wait_goes_on_where_its_client_connects_next(tmp_path: Path) -> None:
+def test_a_wait_keeps_its_position_when_retried_on_another_member(tmp_path: Path) -> None:
     async def scene(cluster: LockCluster) -> None:
         leader: Any = cluster.leader
         follower, other = (m for m in cluster.members if m is not leader)
@@ -84,7 +84,7 @@ def test_a_wait_goes_on_where_its_client_connects_next(tmp_path: Path) -> None:
         await asyncio.sleep(0.5)
         later = asyncio.ensure_future(leader.calls.lock(b"l", 3))
         await asyncio.sleep(0.5)
-        await follower.crash()  # nobody takes the key back
+        await follower.crash()  # so the waiter's key is not deleted
         lost.cancel()
         again = asyncio.ensure_future(other.calls.lock(b"l", 2))
         await asyncio.sleep(0.5)

@@ -1,4 +1,4 @@
-"""What was done to the store is counted as etcd counts it, and only once it is committed."""
+"""Operations are counted as in etcd, and only after they are committed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_operations_of_a_batch_are_summed() -> None:
     assert count_operations([], ()) == ZERO_COUNTS
 
 
-def test_activity_travels_with_the_batch() -> None:
+def test_operation_counts_are_replicated_with_the_batch() -> None:
     activity = OperationCounts(1, 2, 3, 1 << 40, 5, 6)
     note = KvEntryMetadata(
         7,
@@ -43,7 +43,7 @@ def test_activity_travels_with_the_batch() -> None:
     assert etcd.machine.operation_counts == OperationCounts(puts=2, put_bytes=5)
 
 
-def test_a_transaction_counts_when_it_does_two_things() -> None:
+def test_a_transaction_is_counted_only_with_two_or_more_operations() -> None:
     one = rpc.TxnResponse()
     one.responses.add().response_put.SetInParent()
     nested = rpc.TxnResponse()

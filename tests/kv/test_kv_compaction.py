@@ -1,4 +1,4 @@
-"""Compaction: what becomes unreadable, what stays, and what never goes back."""
+"""Compaction: which revisions become unreadable, which rows are kept, and when it runs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put
 
 @pytest.fixture
 def etcd() -> SingleEtcd:
-    """a put at 2 and 3, b put at 4 and deleted at 5, c put at 6."""
+    """Return a store in which a is put at 2 and 3, b put at 4 and deleted at 5, and c put at 6."""
     etcd = SingleEtcd()
     etcd.put(b"a", b"1")
     etcd.put(b"a", b"2")
@@ -42,7 +42,7 @@ def etcd() -> SingleEtcd:
     return etcd
 
 
-def test_bounds(etcd: SingleEtcd) -> None:
+def test_a_compact_revision_must_be_new_and_not_in_the_future(etcd: SingleEtcd) -> None:
     with pytest.raises(errors.FutureRevision):
         etcd.compact(7)
     assert etcd.compact(6).header.revision == 6
@@ -65,12 +65,12 @@ def test_rows_stay_until_the_second_phase(etcd: SingleEtcd) -> None:
     assert etcd.stored_revisions() == [(3, b"a", False), (6, b"c", False)]
 
 
-def test_only_a_committed_compact_revision_is_worked_on(etcd: SingleEtcd) -> None:
+def test_steps_require_a_committed_compact_revision(etcd: SingleEtcd) -> None:
     with pytest.raises(errors.FutureRevision):
         etcd.step(3)
 
 
-def test_each_keys_newest_row_is_kept_and_a_tombstone_only_at_the_revision_itself(
+def test_the_newest_row_of_each_key_is_kept_but_a_tombstone_only_at_the_compact_revision(
     etcd: SingleEtcd,
 ) -> None:
     etcd.compact_fully(4)
@@ -103,7 +103,7 @@ def test_the_revision_does_not_depend_on_rows_that_compaction_may_delete(rows_le
 
 
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
-def test_steps_of_any_size_come_to_the_same(
+def test_the_step_size_does_not_affect_the_result(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, rows: int
 ) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", rows)
@@ -144,20 +144,22 @@ def test_a_step_takes_fewer_rows_with_long_values(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_how_a_compaction_finds_the_rows_does_not_show(
+def test_the_index_scan_deletes_the_same_rows_as_cursor_steps(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 1 + 3 * seed)
     monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1 + 2 * seed)
     for name, value in (
-        *(("_INDEX_ENTRIES_PER_READ", 1 + 5 * seed), ("MAX_IDS_PER_PASS", 10 + 9 * seed)),
-        *(("_IDS_PER_SORT", 4 + seed), ("_SAMPLE_STRIDE", 1 + seed % 2)),
+        ("_INDEX_ENTRIES_PER_READ", 1 + 5 * seed),
+        ("MAX_IDS_PER_PASS", 10 + 9 * seed),
+        ("_IDS_PER_SORT", 4 + seed),
+        ("_SAMPLE_STRIDE", 1 + seed % 2),
     ):
         monkeypatch.setattr(superseded, name, value)
     rng = random.Random(seed)
     etcd, twin = SingleEtcd(), SingleEtcd()
     looked_for = set()
-    for keys in (90, 2, 90, 90, 3):  # that change, of 90
+    for keys in (90, 2, 90, 90, 3):  # how many of the 90 keys change
         for number in rng.sample(range(90), keys):
             deletes = rng.random() < 0.2
             for one in (etcd, twin):
@@ -173,7 +175,7 @@ def test_how_a_compaction_finds_the_rows_does_not_show(
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_leader_that_did_not_look_for_the_rows_deletes_those_that_are_left(seed: int) -> None:
+def test_a_new_leader_deletes_the_rows_that_an_index_scan_left(seed: int) -> None:
     rng = random.Random(seed)
     etcd, twin = SingleEtcd(), SingleEtcd()
     for _ in range(3):
@@ -202,7 +204,7 @@ async def rows_found(etcd: SingleEtcd, revision: int, pages: int = 3) -> list[Se
 
 
 @pytest.mark.parametrize(("hot", "most_steps"), [(0, 40), (10, 200)])
-def test_rows_that_go_together_share_their_pages(tmp_path: Path, hot: int, most_steps: int) -> None:
+def test_rows_of_one_step_share_their_pages(tmp_path: Path, hot: int, most_steps: int) -> None:
     etcd, rng, wal = SingleEtcd(str(tmp_path / "db")), random.Random(7), tmp_path / "db-wal"
     for pragma in "journal_mode=WAL", "synchronous=OFF", "wal_autocheckpoint=0":
         etcd.replica.session.execute(f"PRAGMA {pragma}").fetchall()
@@ -240,7 +242,7 @@ async def compact_by_itself(etcd: SingleEtcd, revision: int) -> None:
 @pytest.mark.parametrize(
     "look", [(compactor, "is_index_scan_cheaper"), (superseded, "_scan_index")]
 )
-def test_rows_go_although_the_history_can_not_be_looked_at(
+def test_rows_are_deleted_even_if_the_index_scan_fails(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, error: type[errors.DqliteError], look: Any
 ) -> None:
     def fail(*_: object) -> bool:
@@ -251,7 +253,7 @@ def test_rows_go_although_the_history_can_not_be_looked_at(
     assert len(etcd.stored_revisions()) == 2
 
 
-def test_the_history_is_passed_again_only_where_it_is_short_for_the_changes_since() -> None:
+def test_the_index_is_scanned_only_if_many_rows_have_changed() -> None:
     etcd = SingleEtcd()
     put = partial(compaction_of, etcd)
     assert put([b"a%d" % key for key in range(100)]) is False  # nothing has changed since
@@ -260,7 +262,7 @@ def test_the_history_is_passed_again_only_where_it_is_short_for_the_changes_sinc
 
 
 def compaction_of(etcd: SingleEtcd, keys: list[bytes], *, compacts: bool = True) -> bool:
-    """Put some keys, compact, and return whether the next compaction would begin anew."""
+    """Put some keys and compact; return whether the next compaction would scan the index."""
     for key in keys:
         run_virtual(partial(etcd.kv.put, rpc.PutRequest(key=key, value=b"x")))
     if compacts:
@@ -321,7 +323,7 @@ def test_a_deleted_key_stays_deleted_when_a_step_fails_and_the_leader_changes(
     assert etcd.stored_revisions() == [(last, b"kept", False)]
 
 
-def test_physical_compaction_answers_when_the_rows_are_gone(etcd: SingleEtcd) -> None:
+def test_physical_compaction_returns_after_the_rows_are_deleted(etcd: SingleEtcd) -> None:
     async def main() -> None:
         compactor = Compactor(etcd.replica, etcd.machine)
         request = rpc.CompactionRequest(revision=6, physical=True)
@@ -337,7 +339,7 @@ def test_physical_compaction_answers_when_the_rows_are_gone(etcd: SingleEtcd) ->
     run_virtual(main)
 
 
-def test_the_next_leader_finishes_what_the_last_began(
+def test_a_new_leader_finishes_an_interrupted_compaction(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1)
@@ -366,10 +368,10 @@ def test_the_next_leader_finishes_what_the_last_began(
     ("silent", "ended", "gone_s"),
     [(False, False, compactor.MAX_PIN_WAIT_S), (True, False, 20 + PIN_TTL_S), (False, True, 20)],
 )
-def test_rows_are_left_to_lists_that_have_begun_but_not_for_ever(
+def test_a_pin_delays_deletion_for_a_limited_time(
     etcd: SingleEtcd, silent: bool, ended: bool, gone_s: float
 ) -> None:
-    """The list goes on for 20 s; then nobody hears of it, or of its end, or it goes on."""
+    """After 20 s the pin either expires unrenewed, is released, or keeps being renewed."""
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
@@ -396,7 +398,7 @@ def test_rows_are_left_to_lists_that_have_begun_but_not_for_ever(
     run_virtual(main)
 
 
-def test_lists_of_what_compaction_keeps_do_not_hold_it_up(etcd: SingleEtcd) -> None:
+def test_a_pin_of_a_retained_revision_does_not_delay_compaction(etcd: SingleEtcd) -> None:
     async def main() -> None:
         await RangePin(etcd.replica).renew(6)
         await etcd.kv.compact(rpc.CompactionRequest(revision=6))
@@ -409,7 +411,7 @@ def test_lists_of_what_compaction_keeps_do_not_hold_it_up(etcd: SingleEtcd) -> N
     run_virtual(main)
 
 
-def test_a_list_does_not_wait_for_a_leader() -> None:
+def test_a_pin_does_not_wait_for_a_leader() -> None:
     async def call_leader(*_: object) -> bytes:
         raise AssertionError("nobody leads")
 
@@ -426,8 +428,8 @@ def test_a_list_does_not_wait_for_a_leader() -> None:
     run_virtual(main)
 
 
-# --- compaction at a revision that changed much: its tombstones go with the next one --------------
-def test_tombstones_of_a_large_deletion_go_with_the_next_compaction(
+# --- tombstones at the compact revision are deleted by the next compaction ------------------------
+def test_tombstones_of_a_large_deletion_are_deleted_by_the_next_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 10)
@@ -442,7 +444,9 @@ def test_tombstones_of_a_large_deletion_go_with_the_next_compaction(
     assert etcd.stored_revisions() == [(last, b"other", False)]
 
 
-def test_they_go_with_one_that_takes_over_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tombstones_are_also_deleted_by_a_compaction_that_overtakes_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 10)
     etcd = SingleEtcd()
     for number in range(35):
@@ -456,7 +460,7 @@ def test_they_go_with_one_that_takes_over_too(monkeypatch: pytest.MonkeyPatch) -
     assert etcd.stored_revisions() == [(last, b"other", False)]
 
 
-def test_a_deletion_and_a_put_of_one_revision_are_both_told_from_there() -> None:
+def test_a_delete_and_a_put_in_the_compact_revision_both_remain_watchable() -> None:
     etcd = SingleEtcd()
     etcd.put(b"a", b"1")
     etcd.txn(success=[op_delete(b"a", b"\0"), op_put(b"a", b"2")])
@@ -469,18 +473,18 @@ def test_a_deletion_and_a_put_of_one_revision_are_both_told_from_there() -> None
     assert etcd.stored_revisions() == [(3, b"a", False), (4, b"b", False)]
 
 
-# --- what compacts by itself does so when etcd would, and only on a leader ------------------------
+# --- auto-compaction runs when etcd's would, and only on the leader -------------------------------
 MINUTE_S, HOUR_S = 60.0, 3600.0
 
 
 class Ticking:
-    """A store that grows by one revision each ``step_s``, and what compacts it."""
+    """A store that gains one revision every ``step_s``, with an auto-compactor."""
 
     def __init__(self, policy: Callable[[float], CompactionPolicy], step_s: float = 60.0) -> None:
         self.etcd = SingleEtcd()
         self.policy = policy
         self.step_s = step_s
-        self.seen: list[tuple[float, int]] = []  # (when, compact revision)
+        self.seen: list[tuple[float, int]] = []  # (time, compact revision)
         self.etcd.machine.subscribe_compaction(self._compacted)
 
     def _compacted(self) -> None:
@@ -489,7 +493,7 @@ class Ticking:
             self.seen.append((asyncio.get_running_loop().time(), revision))
 
     def run(self, until_s: float, meanwhile: Callable[[float], None] = lambda _now_s: None) -> None:
-        """Let time pass; ``meanwhile`` is called before each put."""
+        """Advance virtual time, calling ``meanwhile`` before each put."""
 
         async def main() -> None:
             loop = asyncio.get_running_loop()
@@ -527,7 +531,7 @@ def revisions(count: int) -> Callable[[float], CompactionPolicy]:
         (24 * HOUR_S, 360.0, 241),
     ],
 )
-def test_the_store_is_looked_at_ten_times_an_hour_or_period(
+def test_the_revision_is_sampled_ten_times_per_period_or_hour(
     period_s: float, interval_s: float, looks: int
 ) -> None:
     policy = PeriodicCompactionPolicy(period_s, 0.0)
@@ -545,7 +549,7 @@ def test_a_period_of_minutes_is_compacted_each_period() -> None:
     assert world.seen == [(600.0, 1), (1200.0, 10), (1800.0, 20), (2400.0, 30)]
 
 
-def test_a_period_of_hours_waits_for_the_whole_of_it_and_then_compacts_each_hour() -> None:
+def test_a_period_of_hours_waits_one_full_period_and_then_compacts_hourly() -> None:
     world = Ticking(periodic(3 * HOUR_S), step_s=10 * MINUTE_S)
     world.run(6.5 * HOUR_S)
     hours = [now_s / HOUR_S for now_s, _ in world.seen]
@@ -566,24 +570,25 @@ def test_the_newest_revisions_are_kept() -> None:
     assert world.seen == [(300.0, 2), (600.0, 7), (900.0, 12), (1200.0, 17)]
 
 
-def test_a_member_that_does_not_lead_keeps_count_and_compacts_once_it_does() -> None:
+def test_a_follower_samples_revisions_and_compacts_once_it_leads() -> None:
     world = Ticking(periodic(10 * MINUTE_S))
     etcd = world.etcd
 
     def lead_late(now_s: float) -> None:
         if now_s < 15 * MINUTE_S:
-            # Another leads: its revisions are applied here.
+            # Another member is the leader, and its revisions are applied here.
             etcd.replica.is_leader = False
             etcd.replica.write_batch([KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"k"))])
         else:
             etcd.replica.is_leader = True
 
     world.run(18 * MINUTE_S, lead_late)
-    # Overdue since ten minutes: at once, at the revision of ten minutes ago.
+    # The compaction is ten minutes overdue, so it runs immediately, at the revision of ten minutes
+    # ago.
     assert world.seen[0] == (16 * MINUTE_S, 6)
 
 
-def test_a_failure_is_tried_again_at_the_end_of_the_next_interval() -> None:
+def test_a_failed_compaction_is_retried_after_the_next_interval() -> None:
     world = Ticking(periodic(10 * MINUTE_S))
     replica = world.etcd.replica
 
@@ -606,7 +611,7 @@ def test_a_failure_is_tried_again_at_the_end_of_the_next_interval() -> None:
     assert world.seen == [(11 * MINUTE_S, 1)]
 
 
-def test_what_somebody_else_compacted_counts() -> None:
+def test_a_compaction_by_a_client_counts_for_the_policy() -> None:
     world = Ticking(revisions(2), step_s=MINUTE_S)
 
     def faster(now_s: float) -> None:

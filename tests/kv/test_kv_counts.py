@@ -1,4 +1,4 @@
-"""What is remembered of intervals that clients count and list has a bound."""
+"""The caches of key counts and response sizes are bounded."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dqlite_py.kv.count_cache import (
 from dqlite_py.pb import rpc_pb2 as rpc
 
 
-def test_few_intervals_with_short_ends_are_remembered() -> None:
+def test_the_cache_limits_its_entries_and_their_key_size() -> None:
     counts, sizes = KeyCountCache(), ResponseSizeCache()
     keys = [b"%d" % number for number in range(2 * MAX_CACHED_RANGES)]
     for key in (*keys, bytes(MAX_CACHED_RANGE_KEY_BYTES)):

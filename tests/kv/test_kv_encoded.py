@@ -1,4 +1,4 @@
-"""What is encoded by hand has the bytes that protobuf makes: members compare checksums of them."""
+"""Hand-encoded messages equal protobuf's byte for byte, because members compare their checksums."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ NUMBERS = [1, 127, 128, 16_383, 16_384, (1 << 21) - 1, 1 << 21, 1 << 41]
 SIZES = [127, 128, 4_095, 4_096, 16_384]
 
 
-@pytest.mark.parametrize("version", [0, 1, 127, 128, 4_095, 4_096])  # 0: of keys that k3s had
+# Keys imported from k3s can have version 0.
+@pytest.mark.parametrize("version", [0, 1, 127, 128, 4_095, 4_096])
 @pytest.mark.parametrize("lease", [0, 1, -1])
-def test_a_pair_has_the_bytes_of_protobuf(version: int, lease: int) -> None:
+def test_a_hand_encoded_key_value_matches_protobuf(version: int, lease: int) -> None:
     for created, changed, key_size, value_size in product(NUMBERS, NUMBERS, SIZES, [0, 1, *SIZES]):
         key, value = b"k" * key_size, b"v" * value_size
         message = kv_pb2.KeyValue(
@@ -38,10 +39,10 @@ def test_a_pair_has_the_bytes_of_protobuf(version: int, lease: int) -> None:
 
 
 def test_sqlite_encodes_as_protobuf_does() -> None:
-    """Rows in one value, at each length that a number or a size may have."""
+    """Bulk encoding is checked at every varint length of each number and size."""
     etcd = SingleEtcd()
     session = etcd.replica.session
-    # The last is as late as an id can be.
+    # The last is the highest revision that a row id can hold.
     revisions = [2, 127, 128, 16_383, 16_384, 1 << 21, (1 << 28) - 1, 1 << 28, (1 << 40) - 1]
     sizes = [0, 1, 127, 128, 15_000]
     leases = [0, 0, 7, 1 << 28, (1 << 42) - 1, (1 << 56) - 1, (1 << 63) - 1]
@@ -49,7 +50,11 @@ def test_sqlite_encodes_as_protobuf_does() -> None:
     for number, (main, size) in enumerate(product(revisions, sizes)):
         key, lease = b"%03d" % number + b"k" * (size % 900), leases[number % len(leases)]
         row = KeyRow(
-            *(key, store.row_id(main, number, 0), main // 2, main // 3 + 1, lease),
+            key,
+            store.row_id(main, number, 0),
+            main // 2,
+            main // 3 + 1,
+            lease,
             b"v\0\xff" * size,
         )
         row = row._replace(value=(row.value or b"")[:size])
@@ -65,7 +70,7 @@ def test_sqlite_encodes_as_protobuf_does() -> None:
 @pytest.mark.parametrize(
     "put", [{"lease": -7}, {"value": bytes(bulk_encoding.MAX_KEY_VALUE_BYTES)}]
 )
-def test_a_row_that_is_not_plain_is_left_to_python(put: dict[str, Any]) -> None:
+def test_an_unusual_row_is_left_to_python(put: dict[str, Any]) -> None:
     etcd = SingleEtcd()
     etcd.grant(-7)
     etcd.put(b"a", b"1")
@@ -77,7 +82,7 @@ def test_a_row_that_is_not_plain_is_left_to_python(put: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("rare", [{"lease": -7}, {"value": bytes(5_000)}, {"value": bytes(20_000)}])
-def test_a_row_that_is_not_plain_among_many_does_not_show(rare: dict[str, Any]) -> None:
+def test_an_unusual_row_among_many_does_not_change_the_response(rare: dict[str, Any]) -> None:
     etcd = SingleEtcd()
     etcd.grant(-7)
     for number in range(900):

@@ -1,4 +1,4 @@
-"""HashKV gives the figures that etcd 3.5.1 gave for the same requests."""
+"""HashKV returns the values that etcd 3.5.1 returned for the same requests."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_uncompacted_history(etcd: SingleEtcd, revision: int, figure: int) -> No
 
 
 @pytest.mark.parametrize("revision", [-1, -(2**63)])
-def test_up_to_a_negative_revision_there_is_nothing(etcd: SingleEtcd, revision: int) -> None:
+def test_a_negative_revision_hashes_an_empty_history(etcd: SingleEtcd, revision: int) -> None:
     fill(etcd)
     response = etcd.hash(revision)
     assert (response.hash, response.header.revision) == (1084519789, 7)
@@ -89,7 +89,9 @@ def test_compacted_and_future_revisions_are_refused(etcd: SingleEtcd) -> None:
         etcd.hash(8)
 
 
-def test_chunks_do_not_show(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_chunk_size_does_not_affect_the_hash(
+    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fill(etcd)
     whole = etcd.hash().hash
     for rows in (1, 2, 3, 7):
@@ -97,7 +99,7 @@ def test_chunks_do_not_show(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -
         assert etcd.hash().hash == whole
 
 
-def test_a_compaction_between_chunks_counts_for_the_rows_that_are_left(
+def test_a_compaction_between_chunks_applies_to_the_remaining_rows(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(etcd)
@@ -118,8 +120,10 @@ def test_a_compaction_between_chunks_counts_for_the_rows_that_are_left(
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_compactions_between_chunks_do_not_show(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is answered is the hash of an equal store that was compacted in peace."""
+def test_compactions_between_chunks_do_not_affect_the_hash(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The result equals the hash of an identical store that was compacted beforehand."""
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_ROWS", 1 + seed % 4)
     monkeypatch.setattr("dqlite_py.kv.compaction.MIN_STEP_ROWS", 3)
     rng = random.Random(seed)
@@ -149,8 +153,8 @@ def test_compactions_between_chunks_do_not_show(seed: int, monkeypatch: pytest.M
     assert found.hash == twin.hash(found.hash_revision).hash
 
 
-def test_rows_that_sqlite_encodes_count_as_all_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At each length that a number or a size may have, for keys that were put and deleted."""
+def test_bulk_encoded_rows_give_the_same_hash(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every varint length of each number and size is covered, for both puts and deletes."""
     etcd = SingleEtcd()
     mains = [2, 127, 128, 16_383, 16_384, 65_535, 65_536, 1 << 21, 1 << 28, (1 << 40) - 1]
     leases = [0, 0, 7, -7, (1 << 63) - 1]
@@ -174,10 +178,10 @@ def test_rows_that_sqlite_encodes_count_as_all_others(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_how_superseded_rows_are_found_does_not_show(
+def test_both_ways_to_find_superseded_rows_give_the_same_hash(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the changes since the compaction while they are few, otherwise row by row."""
+    """They are found from the changes since the compaction if few, otherwise row by row."""
     rng, etcd = random.Random(seed), SingleEtcd()
 
     def change() -> None:
@@ -196,7 +200,7 @@ def test_how_superseded_rows_are_found_does_not_show(
     assert len(found) == 1
 
 
-def test_a_large_row_does_not_pass_through_all_superseded_ones(
+def test_a_large_row_does_not_cause_a_scan_of_all_superseded_ids(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Ids(list[int]):
@@ -222,7 +226,7 @@ def compact_to_five(*, step: bool = False) -> KvCommand:
 
 # --- at compacted revisions -----------------------------------------------------------------------
 def compact(etcd: SingleEtcd, revision: int) -> None:
-    """Compact as a leader does, to the last row."""
+    """Compact as a leader does, until every row is deleted."""
 
     async def main() -> None:
         async with asyncio.TaskGroup() as group:
@@ -239,7 +243,7 @@ def without_header(response: rpc.HashKVResponse) -> rpc.HashKVResponse:
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_a_compacted_revision_answers_what_it_answered_before(
+def test_a_compact_revision_keeps_its_hash_from_before_the_compaction(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_ROWS", 1 + seed % 4)
@@ -257,7 +261,7 @@ def test_a_compacted_revision_answers_what_it_answered_before(
         compacted = rng.randint(compacted + 1, etcd.machine.revision)
         answers[compacted] = without_header(etcd.hash(compacted))
         if rng.random() < 0.3:
-            etcd.compact(compacted)  # and no row has gone yet
+            etcd.compact(compacted)  # no row has been deleted yet
             assert without_header(etcd.hash(compacted)) == answers[compacted]
             continue
         compact(etcd, compacted)
@@ -265,7 +269,7 @@ def test_a_compacted_revision_answers_what_it_answered_before(
         assert without_header(etcd.hash(compacted)) == answers[compacted]
 
 
-def test_the_last_ten_compactions_are_remembered() -> None:
+def test_the_hashes_of_the_last_ten_compactions_are_kept() -> None:
     etcd = SingleEtcd()
     figures = {}
     for number in range(12):
@@ -279,7 +283,7 @@ def test_the_last_ten_compactions_are_remembered() -> None:
             etcd.hash(revision)
 
 
-def test_a_hash_that_can_not_be_stored_does_not_keep_rows_from_going(
+def test_failing_to_store_the_hash_does_not_block_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     etcd = SingleEtcd()
@@ -297,12 +301,12 @@ def test_a_hash_that_can_not_be_stored_does_not_keep_rows_from_going(
     assert etcd.machine.finished_compact_revision == etcd.machine.revision
 
 
-# --- members whose data differs are told from those that are behind -------------------------------
+# --- the corruption check distinguishes different data from lag -----------------------------------
 FIRST, SECOND, THIRD = 0xA1, 0xB2, 0xC3
 
 
 class Trio:
-    """Three stores of equal content that reach each other; the first one leads."""
+    """Three connected stores with identical content, of which the first is the leader."""
 
     def __init__(self, interval_s: float = 0.0) -> None:
         self.stores = {member: SingleEtcd() for member in (FIRST, SECOND, THIRD)}
@@ -366,7 +370,7 @@ def test_a_changed_value_raises_the_alarm_for_its_member(damaged: int) -> None:
     assert len(trio.alarms) == 1
 
 
-def test_a_member_that_is_behind_or_away_is_left_out() -> None:
+def test_a_lagging_or_unreachable_member_is_skipped() -> None:
     trio = Trio()
     trio.fill()
     trio.damage(SECOND)
@@ -375,7 +379,7 @@ def test_a_member_that_is_behind_or_away_is_left_out() -> None:
     assert trio.compare() == 0
 
 
-def test_a_member_that_has_compacted_less_can_not_be_compared() -> None:
+def test_a_member_that_has_compacted_less_cannot_be_compared() -> None:
     trio = Trio()
     trio.fill()
     trio.damage(SECOND)
@@ -399,7 +403,7 @@ def test_a_follower_that_has_compacted_more_than_its_leader_raises_the_alarm() -
     assert trio.compare() == THIRD
 
 
-def test_the_leader_compares_now_and_then_and_only_while_it_leads() -> None:
+def test_members_are_compared_periodically_and_only_by_the_leader() -> None:
     trio = Trio(interval_s=60.0)
     trio.fill()
     trio.damage(THIRD)
@@ -418,7 +422,7 @@ def test_the_leader_compares_now_and_then_and_only_while_it_leads() -> None:
     run_virtual(main)
 
 
-def test_a_comparison_that_fails_is_made_again() -> None:
+def test_a_failed_comparison_is_retried() -> None:
     trio = Trio(interval_s=60.0)
     trio.fill()
     trio.damage(THIRD)
@@ -438,11 +442,11 @@ def test_a_comparison_that_fails_is_made_again() -> None:
 
 
 def test_without_an_interval_nothing_runs() -> None:
-    run_virtual(Trio().checks[FIRST].run)  # ends at once
+    run_virtual(Trio().checks[FIRST].run)  # returns immediately
 
 
 @pytest.mark.parametrize(("damaged", "differs"), [(FIRST, True), (SECOND, True), (None, False)])
-def test_a_member_that_starts_compares_itself_with_the_others(
+def test_a_starting_member_compares_itself_with_its_peers(
     damaged: int | None, differs: bool
 ) -> None:
     trio = Trio()
@@ -453,7 +457,7 @@ def test_a_member_that_starts_compares_itself_with_the_others(
     assert trio.alarms == frozenset()
 
 
-def test_a_member_that_starts_alone_waits_a_moment_for_the_others() -> None:
+def test_a_starting_member_waits_briefly_for_its_peers() -> None:
     trio = Trio()
     trio.fill()
     trio.damage(SECOND)
@@ -468,7 +472,7 @@ def test_a_member_that_starts_alone_waits_a_moment_for_the_others() -> None:
     assert not run_virtual(trio.checks[FIRST].differs_from_peers)
 
 
-def test_a_comparison_takes_no_turns_of_the_servers_own_reads(
+def test_a_comparison_is_scheduled_as_a_separate_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     trio = Trio()

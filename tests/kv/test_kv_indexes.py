@@ -1,4 +1,4 @@
-"""Users' indexes: kept right by every put and deletion, and never in their way."""
+"""User-defined indexes stay correct through puts and deletes, and never make one fail."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DOCUMENT = {"spec": {"nodeName": "n1"}, "n": 1.5, "list": [None, "\N{SNOWMAN}"],
 
 
 def keyspace() -> apsw.Connection:
-    """Return a database as members have it, with its settings that concern expressions."""
+    """Return a keyspace database with the members' settings that affect expressions."""
     connection = apsw.Connection(":memory:")
     connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
@@ -36,7 +36,7 @@ def keyspace() -> apsw.Connection:
 
 
 def some_bytes(random: Random) -> bytes:
-    """Return anything a client may send, often nearly JSON."""
+    """Return random bytes that a client might send, often nearly valid JSON."""
     data = bytearray(json.dumps(DOCUMENT, ensure_ascii=random.random() < 0.5).encode())
     for _ in range(random.choice((0, 0, 1, 3))):
         data[random.randrange(len(data))] = random.randrange(256)
@@ -45,7 +45,7 @@ def some_bytes(random: Random) -> bytes:
 
 
 @pytest.mark.parametrize("expression", ALLOWED)
-def test_whatever_is_put_an_index_is_as_if_made_anew(expression: str) -> None:
+def test_a_maintained_index_equals_a_rebuilt_one_for_any_values(expression: str) -> None:
     random, session = Random(expression), keyspace()
     create = f"CREATE INDEX one ON kv ({expression});"
     indexes.execute_index_statement(session, create)
@@ -99,7 +99,7 @@ def test_whatever_is_put_an_index_is_as_if_made_anew(expression: str) -> None:
         ("lower(key)" + " " * 1000, "up to 1000 characters"),
     ],
 )
-def test_what_could_make_a_put_fail_is_not_indexed(expression: str, reason: str) -> None:
+def test_expressions_that_could_fail_a_put_are_refused(expression: str, reason: str) -> None:
     with pytest.raises(StatementError) as refused:
         indexes.execute_index_statement(keyspace(), f"CREATE INDEX one ON kv ({expression}/**/)")
     assert reason in refused.value.message
@@ -120,12 +120,14 @@ def test_what_could_make_a_put_fail_is_not_indexed(expression: str, reason: str)
         "DROP TABLE revisions",
     ],
 )
-def test_nothing_else_changes_the_keyspace(sql: str) -> None:
+def test_other_statements_cannot_change_the_keyspace(sql: str) -> None:
     with pytest.raises(StatementError, match="CREATE INDEX name ON kv"):
         indexes.execute_index_statement(keyspace(), sql)
 
 
-def test_names_are_given_once_and_to_no_more_than_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_index_names_are_unique_and_their_number_is_limited(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     session = keyspace()
     create = f"CREATE INDEX {{}} ON kv ({NODE})"
     indexes.execute_index_statement(session, create.format("i0"))

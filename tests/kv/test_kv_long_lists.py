@@ -1,4 +1,4 @@
-"""Long lists are read two parts at once, and leave nothing behind."""
+"""Large ranges are read two parts at a time, without leaking memory or tasks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FIRST = {"key": b"0000", "range_end": b"%04d" % SMALL}
 
 @pytest.fixture
 def etcd(monkeypatch: pytest.MonkeyPatch) -> SingleEtcd:
-    """Many small values, of which a part has some ten, and then large ones."""
+    """Return a store with many small values, about ten per part, followed by large ones."""
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     monkeypatch.setattr(ranges, "RANGE_CHUNK_BYTES", 1000)
     monkeypatch.setattr(ranges, "ROWS_PER_MEASUREMENT", 20)
@@ -41,7 +41,7 @@ async def parts_of(
     return found.serialize().parts
 
 
-def test_the_leader_is_told_of_a_list_before_each_part(
+def test_the_pin_is_renewed_before_each_part(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = []
@@ -64,7 +64,7 @@ def test_the_leader_is_told_of_a_list_before_each_part(
     asyncio.run(take())
 
 
-def test_nothing_is_kept_while_the_client_takes_nothing(
+def test_nothing_is_buffered_while_the_client_does_not_read(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read_bytes = []
@@ -90,7 +90,9 @@ def test_nothing_is_kept_while_the_client_takes_nothing(
     asyncio.run(take())
 
 
-def test_no_key_is_measured_in_vain(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_measurement_of_a_key_is_wasted(
+    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     keys = []
     measure = ranges.measure_next_rows
 
@@ -107,7 +109,7 @@ def test_no_key_is_measured_in_vain(etcd: SingleEtcd, monkeypatch: pytest.Monkey
     assert all(keys)
 
 
-def test_keys_that_changed_often_take_no_more_reads(
+def test_frequently_changed_keys_need_no_extra_reads(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = []
@@ -133,7 +135,7 @@ def test_keys_that_changed_often_take_no_more_reads(
     assert asyncio.run(take()) < 2 * before
 
 
-def test_a_client_that_goes_away_leaves_no_task(etcd: SingleEtcd) -> None:
+def test_a_disconnected_client_leaves_no_task(etcd: SingleEtcd) -> None:
     async def go_away() -> None:
         parts = await parts_of(etcd, ALL)
         await anext(parts)

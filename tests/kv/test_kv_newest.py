@@ -1,4 +1,4 @@
-"""The writer's memory of newest rows never says anything but what the tables say."""
+"""The writer's cache of latest rows always agrees with the tables."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def random_command(rng: random.Random) -> KvCommand:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_agrees_with_the_tables_whatever_is_done_refused_and_undone(seed: int) -> None:
+def test_the_cache_matches_the_tables_after_writes_refusals_and_rollbacks(seed: int) -> None:
     etcd, rng = SingleEtcd(), random.Random(seed)
     machine, session = etcd.machine, etcd.replica.session
     known = 0
@@ -65,7 +65,7 @@ def test_it_agrees_with_the_tables_whatever_is_done_refused_and_undone(seed: int
     assert known > 50
 
 
-def test_it_is_bounded_and_forgets_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cache_is_bounded_and_evicts_the_oldest_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "_MAX_CACHED_KEYS", 2)
     rows = LatestRowCache()
     for number, key in enumerate((b"a", b"b", b"a", b"c")):
@@ -77,7 +77,7 @@ def test_it_is_bounded_and_forgets_the_oldest(monkeypatch: pytest.MonkeyPatch) -
     assert rows.get(b"x" * 1000) is None
 
 
-def test_what_kubernetes_writes_is_quick_and_what_may_take_long_is_not() -> None:
+def test_kubernetes_writes_are_quick_and_unbounded_commands_are_not() -> None:
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=b"k"))
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k"))
     listing = rpc.RequestOp(request_range=rpc.RangeRequest(key=b"k", range_end=b"l"))

@@ -1,4 +1,4 @@
-"""Three servers, and what is large or old in them."""
+"""Large ranges and compacted revisions on three real servers."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from tests.kit.processes import Cluster, eventually
 pytestmark = pytest.mark.process
 
 VALUES = 70
-VALUE_BYTES = 100_000  # in sum more than is read before the answer begins
-TAKES_LITTLE = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65536))  # at once
+VALUE_BYTES = 100_000  # in total, more than the server buffers for one response
+# A small receive window.
+TAKES_LITTLE = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65536))
 
 
-def test_a_list_that_leaves_while_it_is_read_is_whole_though_its_revision_is_compacted() -> None:
+def test_a_streaming_range_completes_although_its_revision_is_compacted() -> None:
     rng = random.Random(1)
     expected = {b"k/%02d" % number: rng.randbytes(VALUE_BYTES) for number in range(VALUES)}
     with Cluster(size=1) as cluster:
@@ -56,7 +57,7 @@ def test_a_list_that_leaves_while_it_is_read_is_whole_though_its_revision_is_com
             rows_gone.result()
 
 
-def test_all_members_answer_hashkv_at_a_compacted_revision_as_before() -> None:
+def test_all_members_keep_the_hash_of_a_compact_revision() -> None:
     with Cluster() as cluster:
         client = cluster.start().wait_leader().client
         for number in range(40):

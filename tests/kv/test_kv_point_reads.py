@@ -1,4 +1,4 @@
-"""Reads of single keys share a transaction with those of the same turn of the event loop."""
+"""Single-key reads of the same event loop iteration share one transaction."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.kit.single_etcd import SingleEtcd
 
 
 class Counted:
-    """Counts the transactions that a store's point reads take, and may let some fail."""
+    """Counts the transactions of a store's point reads, and can make some of them fail."""
 
     def __init__(self, etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
         self.begun = 0
@@ -56,7 +56,9 @@ def values(responses: list[rpc.RangeResponse]) -> list[list[bytes]]:
     return [[one.value for one in response.kvs] for response in responses]
 
 
-def test_reads_of_one_turn_take_one_transaction(etcd: SingleEtcd, counted: Counted) -> None:
+def test_reads_of_one_loop_iteration_share_one_transaction(
+    etcd: SingleEtcd, counted: Counted
+) -> None:
     async def main() -> list[rpc.RangeResponse]:
         answers = [ask(etcd, key) for key in (b"a", b"b", b"absent", b"a")]
         return [await answer for answer in answers]
@@ -65,7 +67,7 @@ def test_reads_of_one_turn_take_one_transaction(etcd: SingleEtcd, counted: Count
     assert counted.begun == 1
 
 
-def test_who_reads_alone_is_answered_at_once_until_others_come(
+def test_a_single_read_runs_inline_until_reads_become_concurrent(
     etcd: SingleEtcd, counted: Counted
 ) -> None:
     async def main() -> None:
@@ -88,11 +90,11 @@ def test_a_linearizable_read_begins_when_the_entry_that_it_waited_for_is_applied
     etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        await ask(etcd, b"a")  # alone
+        await ask(etcd, b"a")  # a single read, so the next may run inline
         passed: Promise[None] = Promise()
         monkeypatch.setattr(etcd.replica, "read_barrier", lambda: passed)
         answer = etcd.kv.range(rpc.RangeRequest(key=b"a"))
-        passed.set_result(None)  # amid the applying
+        passed.set_result(None)  # while an entry is being applied
         assert isinstance(answer, Promise)
         assert not answer.done()
         assert values([await answer]) == [[b"1"]]
@@ -100,7 +102,7 @@ def test_a_linearizable_read_begins_when_the_entry_that_it_waited_for_is_applied
     asyncio.run(main())
 
 
-def test_a_crowd_does_not_keep_the_loop_for_itself(etcd: SingleEtcd, counted: Counted) -> None:
+def test_many_reads_do_not_monopolize_the_event_loop(etcd: SingleEtcd, counted: Counted) -> None:
     async def main() -> None:
         answers = [ask(etcd, b"a") for _ in range(2 * MAX_READS_PER_BATCH + 1)]
         turns = 0
@@ -115,12 +117,12 @@ def test_a_crowd_does_not_keep_the_loop_for_itself(etcd: SingleEtcd, counted: Co
 
 
 @pytest.mark.parametrize("few", [0, 4])
-def test_reads_that_take_long_leave_the_loop_to_others(
+def test_slow_reads_yield_the_event_loop(
     etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch, few: int
 ) -> None:
     monkeypatch.setattr(
         committed_reader, "BATCH_TIME_SLICE_S", -1.0
-    )  # each takes longer than a turn
+    )  # each read exceeds the time slice
     monkeypatch.setattr(committed_reader, "SLOW_BATCH_MAX_READS", few)
 
     async def main() -> list[rpc.RangeResponse]:
@@ -133,7 +135,7 @@ def test_reads_that_take_long_leave_the_loop_to_others(
     assert values(asyncio.run(main())) == [[b"1"], [b"2"], [b"1"]]
 
 
-def test_a_client_that_is_behind_is_not_read_for_on_the_loop(
+def test_reads_of_a_slow_client_do_not_run_on_the_event_loop(
     etcd: SingleEtcd, counted: Counted
 ) -> None:
     async def main() -> None:
@@ -149,7 +151,7 @@ def test_a_client_that_is_behind_is_not_read_for_on_the_loop(
     asyncio.run(main())
 
 
-def test_a_read_that_is_refused_leaves_the_others_alone(etcd: SingleEtcd, counted: Counted) -> None:
+def test_a_refused_read_does_not_affect_its_batch(etcd: SingleEtcd, counted: Counted) -> None:
     async def main() -> None:
         good, bad, other = ask(etcd, b"a"), ask(etcd, b"a", revision=99), ask(etcd, b"b")
         with pytest.raises(errors.FutureRevision):
@@ -160,7 +162,7 @@ def test_a_read_that_is_refused_leaves_the_others_alone(etcd: SingleEtcd, counte
     assert counted.begun == 1
 
 
-def test_a_read_that_was_given_up_is_not_made(etcd: SingleEtcd, counted: Counted) -> None:
+def test_a_cancelled_read_is_skipped(etcd: SingleEtcd, counted: Counted) -> None:
     async def main() -> None:
         gone, stays = ask(etcd, b"a"), ask(etcd, b"b")
         gone.cancel()
@@ -170,7 +172,7 @@ def test_a_read_that_was_given_up_is_not_made(etcd: SingleEtcd, counted: Counted
     asyncio.run(main())
 
 
-def test_reads_that_are_interrupted_are_made_again(etcd: SingleEtcd, counted: Counted) -> None:
+def test_interrupted_reads_are_retried(etcd: SingleEtcd, counted: Counted) -> None:
     async def main() -> list[rpc.RangeResponse]:
         answers = [ask(etcd, b"a"), ask(etcd, b"b")]
         while not answers[0].done():
@@ -182,7 +184,7 @@ def test_reads_that_are_interrupted_are_made_again(etcd: SingleEtcd, counted: Co
     assert values(asyncio.run(main())) == [[b"1"], [b"2"]]
 
 
-def test_an_error_of_the_database_is_everybodys(etcd: SingleEtcd, counted: Counted) -> None:
+def test_a_database_error_fails_the_whole_batch(etcd: SingleEtcd, counted: Counted) -> None:
     async def main() -> None:
         for answer in [ask(etcd, b"a"), ask(etcd, b"b")]:
             with pytest.raises(errors.NoLeader):
@@ -193,7 +195,9 @@ def test_an_error_of_the_database_is_everybodys(etcd: SingleEtcd, counted: Count
     assert counted.begun == 1
 
 
-def test_a_read_sees_what_is_committed_when_it_is_made(etcd: SingleEtcd, counted: Counted) -> None:
+def test_a_read_sees_the_revision_committed_when_it_runs(
+    etcd: SingleEtcd, counted: Counted
+) -> None:
     async def main() -> rpc.RangeResponse:
         answer = ask(etcd, b"a")
         await etcd.kv.put(rpc.PutRequest(key=b"a", value=b"new"))
@@ -203,7 +207,7 @@ def test_a_read_sees_what_is_committed_when_it_is_made(etcd: SingleEtcd, counted
     assert (values([response]), response.header.revision) == ([[b"new"]], etcd.kv.revision)
 
 
-def test_reads_wait_for_a_judge_when_users_were_turned_on_meanwhile(
+def test_queued_reads_are_authorized_if_authentication_was_enabled_meanwhile(
     etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -218,7 +222,7 @@ def test_reads_wait_for_a_judge_when_users_were_turned_on_meanwhile(
 
 
 @pytest.mark.parametrize("range_end", [b"", b"z"])
-def test_a_range_is_linearizable_unless_it_says_otherwise(
+def test_a_range_is_linearizable_by_default(
     etcd: SingleEtcd, counted: Counted, range_end: bytes
 ) -> None:
     etcd.range(b"a", range_end, serializable=True)

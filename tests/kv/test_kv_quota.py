@@ -1,4 +1,4 @@
-"""The quota refuses what makes the database larger, and raises the alarm that says so."""
+"""The quota refuses writes that grow the database, and activates the NOSPACE alarm."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OWN_ALARM = frozenset({(MEMBER, int(rpc.NOSPACE))})
 
 
 class SmallEtcd(SingleEtcd):
-    """A store whose quota leaves ``room_bytes`` above its size now."""
+    """A store whose quota is ``room_bytes`` above its current size."""
 
     def __init__(self, room_bytes: int) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ class SmallEtcd(SingleEtcd):
         return [(member.memberID, member.alarm) for member in answer.alarms]
 
 
-def test_costs_are_etcds() -> None:
+def test_request_costs_match_etcd() -> None:
     assert put_cost_bytes(rpc.PutRequest(key=b"abc", value=b"12345")) == 256 + 8
     small, large = op_put(b"a", b"1"), op_put(b"b", bytes(100))
     nested = op_txn(success=[small, small], failure=[large])
@@ -48,7 +48,7 @@ def test_costs_are_etcds() -> None:
     assert txn_cost_bytes(rpc.TxnRequest(success=[op_delete(b"a"), op_range(b"b")])) == 0
 
 
-def test_what_would_reach_the_quota_is_refused_and_what_stays_below_is_not() -> None:
+def test_only_requests_that_would_reach_the_quota_are_refused() -> None:
     etcd = SmallEtcd(room_bytes=256 + 4)
     etcd.put(b"k", b"ab")  # 256 + 3 bytes: one below
     assert etcd.machine.alarms == frozenset()
@@ -59,18 +59,18 @@ def test_what_would_reach_the_quota_is_refused_and_what_stays_below_is_not() -> 
     assert etcd.range(b"k").kvs[0].value == b"ab"
 
 
-def test_what_is_let_through_without_a_look_at_the_database_is_little() -> None:
+def test_little_is_admitted_without_checking_the_database_size() -> None:
     replica: Any = SimpleNamespace(db_size_bytes=0)
     quota = StorageQuota(replica, None, 1 << 30)  # type: ignore[arg-type]
     assert quota.has_space_for(300)
-    replica.db_size_bytes = 1 << 30  # others have filled it
+    replica.db_size_bytes = 1 << 30  # writes through other members have filled it
     passed = 0
     while quota.has_space_for(300):
         passed += 300
     assert passed <= (1 << 30) // 1000
 
 
-def test_what_frees_space_and_what_reads_goes_on() -> None:
+def test_deletes_and_reads_still_work_over_the_quota() -> None:
     etcd = SmallEtcd(room_bytes=1 << 20)
     for number in range(4):
         etcd.put(b"k%d" % number, bytes(1000))
@@ -92,7 +92,7 @@ def test_what_frees_space_and_what_reads_goes_on() -> None:
     assert etcd.hash().compact_revision == 6
 
 
-def test_the_alarm_stays_until_it_is_cleared_and_comes_back_while_space_lacks() -> None:
+def test_the_alarm_stays_until_cleared_and_returns_while_over_the_quota() -> None:
     etcd = SmallEtcd(room_bytes=0)
     with pytest.raises(errors.NoSpace):
         etcd.put(b"k")
@@ -108,7 +108,7 @@ def test_the_alarm_stays_until_it_is_cleared_and_comes_back_while_space_lacks() 
     assert etcd.alarm("GET") == [(MEMBER, rpc.NOSPACE)]
 
 
-def test_an_alarm_that_is_raised_is_not_raised_again_with_every_refusal() -> None:
+def test_an_active_alarm_is_not_raised_again_by_each_refusal() -> None:
     etcd = SmallEtcd(room_bytes=0)
 
     async def crowd() -> list[BaseException | Any]:
@@ -120,7 +120,7 @@ def test_an_alarm_that_is_raised_is_not_raised_again_with_every_refusal() -> Non
     assert len(etcd.replica.written) == 1
 
 
-def test_without_a_leader_the_request_is_refused_all_the_same() -> None:
+def test_the_request_is_refused_even_without_a_leader() -> None:
     etcd = SmallEtcd(room_bytes=0)
     etcd.replica.fail_writes = errors.RequestTimeout()
     with pytest.raises(errors.NoSpace):
@@ -131,7 +131,7 @@ def test_without_a_leader_the_request_is_refused_all_the_same() -> None:
     assert etcd.machine.alarms == OWN_ALARM
 
 
-def test_a_negative_quota_is_none() -> None:
+def test_a_negative_quota_means_no_limit() -> None:
     etcd = SmallEtcd(room_bytes=0)
     etcd.limit(-1)
     etcd.put(b"k", bytes(1 << 20))

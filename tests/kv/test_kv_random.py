@@ -1,4 +1,4 @@
-"""Random requests against the service and against the obvious model, answer by answer."""
+"""The KV service and a simple model must give the same response to every random request."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REQUESTS = 600
 
 
 class Pair:
-    """The service and the model, asked the same."""
+    """The service and the model, which get the same requests."""
 
     def __init__(self, seed: int) -> None:
         self.machine = EtcdStateMachine()
@@ -86,7 +86,7 @@ def ask_model(oracle: Callable[[Any], Any], request: Request) -> Any:
 
 
 def is_malformed(message: Any) -> bool:
-    """Tell whether the request is refused for its shape: the model knows only well-formed ones."""
+    """Return whether validation refuses the request. The model handles only valid ones."""
     checks: dict[type, Callable[[Any], None]] = {
         rpc.PutRequest: validation.validate_put,
         rpc.RangeRequest: validation.validate_range,
@@ -107,7 +107,7 @@ def shown(request: Request, answer: Any) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_answers_and_history_equal_the_models(seed: int) -> None:
+def test_responses_and_history_match_the_model(seed: int) -> None:
     async def run() -> None:
         pair = Pair(seed)
         async with asyncio.TaskGroup() as group:

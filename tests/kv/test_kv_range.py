@@ -1,4 +1,4 @@
-"""Range, put and delete as etcd answers them."""
+"""Range, Put and DeleteRange behave as in etcd."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Range = rpc.RangeRequest
 
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let clients get every list encoded, in pieces of a few keys."""
+    """Shrink the limits, so that every range is encoded in chunks of a few keys."""
     monkeypatch.setattr(range_encoding, "ENCODED_CHUNK_BYTES", 200)
     monkeypatch.setattr(range_encoding, "LARGE_VALUE_BYTES", 4)
     monkeypatch.setattr(count_cache, "MIN_KEYS_TO_CACHE", 1)
@@ -29,7 +29,7 @@ def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def etcd() -> SingleEtcd:
-    """Three keys: c of revision 2, b of 4 (its second version), a of 5."""
+    """Return a store with c at revision 2, b at 4 (its second version) and a at 5."""
     etcd = SingleEtcd()
     etcd.put(b"c", b"1")
     etcd.put(b"b", b"9")
@@ -49,7 +49,7 @@ def test_a_range_needs_a_key(etcd: SingleEtcd) -> None:
         etcd.range(b"")
 
 
-def test_a_limit_may_be_as_large_as_the_field(etcd: SingleEtcd) -> None:
+def test_the_maximum_int64_is_a_valid_limit(etcd: SingleEtcd) -> None:
     found = etcd.range(**ALL, limit=(1 << 63) - 1)
     assert (len(found.kvs), found.count, found.more) == (3, 3, False)
 
@@ -72,13 +72,13 @@ def test_unknown_sort_options_are_refused(etcd: SingleEtcd, field: str) -> None:
         (b"nothing", b"", []),
     ],
 )
-def test_intervals(etcd: SingleEtcd, key: bytes, end: bytes, found: list[bytes]) -> None:
+def test_key_ranges(etcd: SingleEtcd, key: bytes, end: bytes, found: list[bytes]) -> None:
     response = etcd.range(key, end)
     assert [one.key for one in response.kvs] == found
     assert response.count == len(found)
 
 
-def test_the_header_shows_the_current_revision_whatever_was_asked(etcd: SingleEtcd) -> None:
+def test_the_header_has_the_current_revision_for_any_requested_revision(etcd: SingleEtcd) -> None:
     response = etcd.range(b"b", revision=3)
     assert response.header.revision == 5
     assert list(response.kvs) == [kv(b"b", b"9", 3, 3, 1)]
@@ -105,7 +105,7 @@ def test_count_ignores_limit_and_filters(etcd: SingleEtcd) -> None:
     assert not filtered.more
 
 
-def test_more_tells_whether_the_limit_cut(etcd: SingleEtcd) -> None:
+def test_more_is_set_if_the_limit_truncated_the_result(etcd: SingleEtcd) -> None:
     assert etcd.range(**ALL, limit=2).more
     assert not etcd.range(**ALL, limit=3).more
     assert not etcd.range(**ALL, limit=2, min_mod_revision=4).more
@@ -147,7 +147,7 @@ def test_sorting(etcd: SingleEtcd, target: int, ascending: list[bytes]) -> None:
     assert etcd.keys(**ALL, sort_target=target) == ascending
 
 
-def test_the_limit_cuts_before_sorting_unless_an_order_is_given(etcd: SingleEtcd) -> None:
+def test_the_limit_applies_before_sorting_unless_an_order_is_given(etcd: SingleEtcd) -> None:
     assert etcd.keys(**ALL, limit=1, sort_target=Range.MOD) == [b"b"]
     ordered = etcd.keys(**ALL, limit=1, sort_target=Range.MOD, sort_order=Range.ASCEND)
     assert ordered == [b"c"]
@@ -176,7 +176,7 @@ def test_a_linearizable_read_fails_without_a_leader(etcd: SingleEtcd) -> None:
 
 
 # --- put ---------------------------------------------------------------------------------------
-def test_put_refuses_contradictions(etcd: SingleEtcd) -> None:
+def test_put_refuses_contradictory_options(etcd: SingleEtcd) -> None:
     with pytest.raises(errors.EmptyKey):
         etcd.put(b"")
     with pytest.raises(errors.ValueProvided):
@@ -192,7 +192,7 @@ def test_put_refuses_contradictions(etcd: SingleEtcd) -> None:
     assert etcd.machine.revision == 5
 
 
-def test_generations_restart_versions(etcd: SingleEtcd) -> None:
+def test_a_recreated_key_restarts_its_version(etcd: SingleEtcd) -> None:
     etcd.delete(b"b")
     etcd.put(b"b", b"x")
     assert list(etcd.range(b"b").kvs) == [kv(b"b", b"x", 7, 7, 1)]
@@ -203,13 +203,13 @@ def test_the_same_value_again_is_a_new_revision(etcd: SingleEtcd) -> None:
     assert list(etcd.range(b"a").kvs) == [kv(b"a", b"2", 5, 6, 2)]
 
 
-def test_the_previous_pair_is_returned_only_when_asked_and_there(etcd: SingleEtcd) -> None:
+def test_prev_kv_is_returned_only_if_requested_and_present(etcd: SingleEtcd) -> None:
     assert not etcd.put(b"new", prev_kv=True).HasField("prev_kv")
     assert not etcd.put(b"b").HasField("prev_kv")
     assert etcd.put(b"a", prev_kv=True).prev_kv == kv(b"a", b"2", 5, 5, 1)
 
 
-def test_ignoring_keeps_value_or_lease(etcd: SingleEtcd) -> None:
+def test_ignore_value_and_ignore_lease_keep_the_current_ones(etcd: SingleEtcd) -> None:
     etcd.grant(7)
     etcd.put(b"a", lease=7, ignore_value=True)
     assert list(etcd.range(b"a").kvs) == [kv(b"a", b"2", 5, 6, 2, lease=7)]
@@ -248,7 +248,7 @@ def test_one_delete_is_one_revision_in_key_order(etcd: SingleEtcd) -> None:
     assert etcd.keys(**ALL, revision=5) == [b"a", b"b", b"c"]
 
 
-def test_a_deleted_key_leaves_its_lease(etcd: SingleEtcd) -> None:
+def test_a_deleted_key_is_detached_from_its_lease(etcd: SingleEtcd) -> None:
     etcd.grant(7)
     etcd.put(b"a", lease=7)
     etcd.delete(b"a")
@@ -257,7 +257,7 @@ def test_a_deleted_key_leaves_its_lease(etcd: SingleEtcd) -> None:
     assert etcd.keys(b"a") == [b"a"]
 
 
-def test_more_changes_than_a_revision_can_number_are_refused_whole(
+def test_more_changes_than_fit_in_a_revision_are_refused_atomically(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dqlite_py.kv.store.SUB_REVISION_LIMIT", 2)
@@ -267,9 +267,9 @@ def test_more_changes_than_a_revision_can_number_are_refused_whole(
     assert etcd.delete(b"a", b"c").deleted == 2
 
 
-# --- RangeStream: the pieces of an answer are the answer ------------------------------------------
+# --- RangeStream ----------------------------------------------------------------------------------
 def pieces_of(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> list[Any]:
-    """Return the pieces; ``between`` is called after each."""
+    """Return the chunks of a RangeStream, calling ``between`` after each."""
     told: list[Any] = []
 
     async def tell(piece: EncodedRangeResponse) -> None:
@@ -329,7 +329,7 @@ REQUESTS = [
 
 @pytest.mark.parametrize("fields", REQUESTS)
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
-def test_pieces_make_up_the_answer_of_a_range(
+def test_merged_chunks_equal_the_range_response(
     monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], rows: int
 ) -> None:
     etcd = filled(monkeypatch, rows)
@@ -360,14 +360,14 @@ def test_random_stores_and_requests(monkeypatch: pytest.MonkeyPatch) -> None:
         assert joined(pieces) == etcd.range(**fields), f"seed {seed}"
 
 
-def test_a_piece_ends_with_the_row_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chunk_ends_with_the_row_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 100, size_bytes=200)
     pieces = pieces_of(etcd, rpc.RangeRequest(key=b"k/", range_end=b"k0"))
-    # What follows the first is read in smaller parts, two at once.
+    # After the first chunk, the rest is read in smaller parts, two at a time.
     assert [len(piece.kvs) for piece in pieces] == [3, 1, 1, 2, 2]
 
 
-def test_writes_between_the_pieces_are_not_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_between_chunks_are_not_visible(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 2)
     before = etcd.range(b"k/", b"k0")
 
@@ -381,7 +381,7 @@ def test_writes_between_the_pieces_are_not_seen(monkeypatch: pytest.MonkeyPatch)
     assert joined(pieces) == before
 
 
-def test_compaction_ends_a_stream_of_what_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_of_its_revision_ends_a_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 2)
     told: list[Any] = []
 
@@ -412,7 +412,7 @@ def test_compaction_ends_a_stream_of_what_it_takes(monkeypatch: pytest.MonkeyPat
         ({"key": b"a", "revision": 999}, errors.FutureRevision),
     ],
 )
-def test_what_can_not_be_streamed_is_refused(
+def test_unsupported_stream_options_are_refused(
     fields: dict[str, Any], error: type[Exception]
 ) -> None:
     etcd = SingleEtcd()
@@ -420,9 +420,9 @@ def test_what_can_not_be_streamed_is_refused(
         pieces_of(etcd, rpc.RangeRequest(**fields))
 
 
-# --- a long answer, read as it is taken -----------------------------------------------------------
+# --- large responses that are read on demand ------------------------------------------------------
 def taken(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> rpc.RangeResponse:
-    """Return the answer; ``between`` is called after each piece of a long one."""
+    """Consume and return a range response, calling ``between`` after each lazy chunk."""
 
     async def take() -> bytes:
         found = await etcd.kv.range_encoded(request, allow_lazy=True)
@@ -444,7 +444,7 @@ def taken(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> r
 
 @pytest.mark.parametrize("fields", REQUESTS)
 @pytest.mark.parametrize("held", [1, 200, 500])
-def test_a_long_answer_is_that_of_a_short_one(
+def test_a_lazy_response_equals_the_buffered_one(
     monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], held: int
 ) -> None:
     etcd = filled(monkeypatch, 2)
@@ -453,7 +453,7 @@ def test_a_long_answer_is_that_of_a_short_one(
     assert taken(etcd, rpc.RangeRequest(**fields)) == etcd.range(**fields)
 
 
-def test_the_length_of_a_long_answer_is_known_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_length_of_a_lazy_response_is_known_in_advance(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(5)
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     monkeypatch.setattr(ranges, "ROWS_PER_MEASUREMENT", 7)
@@ -470,14 +470,14 @@ def test_the_length_of_a_long_answer_is_known_before(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_list_that_comes_again_is_measured_by_its_changes(
+def test_a_repeated_range_is_measured_from_its_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``taken`` holds the length that was told against what came."""
+    """``consume_response`` checks the announced length against the bytes received."""
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     monkeypatch.setattr(
         "dqlite_py.kv.count_cache.CHANGE_TO_KEY_COST_RATIO", 0.01
-    )  # however many these are
+    )  # adjust the cached size however many changes there are
     rng, etcd = random.Random(seed), SingleEtcd()
 
     def change(times: int) -> None:
@@ -497,7 +497,7 @@ def test_a_list_that_comes_again_is_measured_by_its_changes(
             assert taken(etcd, Range(**fields)) == etcd.range(**fields)
 
 
-def test_a_long_answer_is_of_one_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lazy_response_is_at_one_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 2)
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     before = etcd.range(**ALL)
@@ -510,7 +510,7 @@ def test_a_long_answer_is_of_one_revision(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize("rows_go", [False, True])
-def test_a_long_answer_goes_on_until_compaction_takes_its_rows(
+def test_a_lazy_response_continues_until_compaction_deletes_its_rows(
     monkeypatch: pytest.MonkeyPatch, rows_go: bool
 ) -> None:
     etcd = filled(monkeypatch, 2)
@@ -531,7 +531,7 @@ def test_a_long_answer_goes_on_until_compaction_takes_its_rows(
         assert taken(etcd, Range(**ALL), write) == before
 
 
-def test_a_list_that_compaction_overtakes_before_it_is_sent_is_read_anew(
+def test_a_range_compacted_before_it_is_sent_is_read_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     etcd = filled(monkeypatch, 2)
@@ -548,7 +548,7 @@ def test_a_list_that_compaction_overtakes_before_it_is_sent_is_read_anew(
 
 # --- counting -------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", range(20))
-def test_a_count_that_is_reckoned_on_is_the_one_counted_anew(
+def test_an_adjusted_cached_count_equals_a_fresh_count(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -574,7 +574,7 @@ def test_a_count_that_is_reckoned_on_is_the_one_counted_anew(
             assert taken(etcd, asked).count == counted
 
 
-def test_intervals_with_long_ends_are_not_kept(etcd: SingleEtcd) -> None:
+def test_ranges_with_long_keys_are_not_cached(etcd: SingleEtcd) -> None:
     tracemalloc.start()
     try:
         for number in range(50):
@@ -585,8 +585,8 @@ def test_intervals_with_long_ends_are_not_kept(etcd: SingleEtcd) -> None:
         tracemalloc.stop()
 
 
-# --- in pages -------------------------------------------------------------------------------------
-def test_each_page_of_a_list_counts_what_was_left_at_its_revision(etcd: SingleEtcd) -> None:
+# --- pagination -----------------------------------------------------------------------------------
+def test_each_page_counts_the_remaining_keys_at_its_revision(etcd: SingleEtcd) -> None:
     names = [b"p/%03d" % number for number in range(20)]
     for name in names:
         etcd.put(name)
@@ -596,9 +596,9 @@ def test_each_page_of_a_list_counts_what_was_left_at_its_revision(etcd: SingleEt
     while found.more:
         assert (found.count, len(found.kvs)) == (len(names) - start, 3)
         start += 3
-        etcd.delete(names[start])  # later than the list
+        etcd.delete(names[start])  # after the list's revision
         etcd.put(b"p/%03d+" % start)
-        # In another order the same limit leaves other keys out, and says nothing of this list.
+        # With another sort order the same limit omits other keys, which must not affect the cache.
         etcd.range(key=names[start], revision=revision, sort_target=Range.VERSION, **page)
         found = etcd.range(key=found.kvs[-1].key + b"\0", revision=revision, **page)
     assert (found.count, [pair.key for pair in found.kvs]) == (2, names[-2:])
@@ -607,7 +607,7 @@ def test_each_page_of_a_list_counts_what_was_left_at_its_revision(etcd: SingleEt
 
 
 @pytest.mark.parametrize("held", [1, 1 << 20])
-def test_a_list_in_pages_is_counted_once(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
+def test_a_paginated_list_is_counted_once(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", held)
     etcd = SingleEtcd()
     for number in range(20):
@@ -628,7 +628,7 @@ def test_a_list_in_pages_is_counted_once(monkeypatch: pytest.MonkeyPatch, held: 
     assert (left, len(counted)) == (0, 1)
 
 
-def test_a_list_that_is_surely_long_is_not_read_in_vain(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_obviously_large_range_is_not_read_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 100)
     monkeypatch.setattr(ranges, "SIZE_SAMPLE_ROWS", 2)
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 100)
@@ -643,4 +643,4 @@ def test_a_list_that_is_surely_long_is_not_read_in_vain(monkeypatch: pytest.Monk
     monkeypatch.setattr(ranges, "_scan", noted)
     request = rpc.RangeRequest(key=b"k/", range_end=b"k0")
     assert len(taken(etcd, request).kvs) == 9
-    assert read == [2, 9]  # the first two, and all when they are sent
+    assert read == [2, 9]  # the first two as a sample, then all while they are sent

@@ -22,7 +22,7 @@ def test_a_point_read_is_one_seek(statement: str) -> None:
 
 
 @pytest.mark.parametrize("statement", [*store._RANGES.values(), *store._COUNTS.values()])
-def test_intervals_walk_the_covering_index_without_sorting(statement: str) -> None:
+def test_ranges_scan_the_covering_index_without_sorting(statement: str) -> None:
     shown = plan(statement)
     assert "SEARCH revisions USING COVERING INDEX revisions_key" in shown
     assert "TEMP B-TREE" not in shown

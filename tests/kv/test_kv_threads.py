@@ -25,7 +25,7 @@ FIRST = 2  # the revision of the first batch
 
 
 def batch(number: int) -> KvCommand:
-    """Each revision says itself in two keys, and moves a third through life and death."""
+    """Return a batch that writes its revision to two keys and creates or deletes a third."""
     value = b"%d" % number
     third = op_delete(b"c") if number % 2 else op_put(b"c", value)
     return KvCommand(
@@ -120,7 +120,7 @@ def test_every_read_is_one_committed_revision_and_none_goes_back(tmp_path: Path)
 
 
 class LateReplica:
-    """Fixes a read's snapshot, lets the store move on, and only then runs the query."""
+    """A replica that fixes a read's snapshot, lets the store advance, and then runs the query."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -134,7 +134,7 @@ class LateReplica:
             return query(self._session)
 
 
-def test_a_read_claims_no_revision_that_came_after_its_snapshot(tmp_path: Path) -> None:
+def test_a_read_reports_no_revision_newer_than_its_snapshot(tmp_path: Path) -> None:
     store = Store(tmp_path / "etcd.sqlite")
     store.run(batch(0))
     store.apply(0)

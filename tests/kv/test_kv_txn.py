@@ -1,4 +1,4 @@
-"""Transactions as etcd runs them."""
+"""Transactions behave as in etcd."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Compare = rpc.Compare
 
 @pytest.fixture
 def etcd() -> SingleEtcd:
-    """a at revision 2, b at 3 and 4 (version 2)."""
+    """Return a store with a at revision 2, and b at 3 and 4 (version 2)."""
     etcd = SingleEtcd()
     etcd.put(b"a", b"1")
     etcd.put(b"b", b"2")
@@ -24,7 +24,7 @@ def etcd() -> SingleEtcd:
     return etcd
 
 
-# --- shape -------------------------------------------------------------------------------------
+# --- validation -----------------------------------------------------------------------------------
 def test_the_longest_list_is_limited() -> None:
     etcd = SingleEtcd(max_txn_ops=2)
     ops = [op_put(b"%d" % number) for number in range(3)]
@@ -63,7 +63,7 @@ def test_a_compare_needs_a_key(etcd: SingleEtcd) -> None:
         (Compare(key=b"a"), op_put(b"a"), rpc.RequestOp(), errors.KeyNotFound),
     ],
 )
-def test_what_looks_as_kubernetes_writes_is_checked_too(
+def test_compare_and_put_transactions_are_validated_too(
     etcd: SingleEtcd, compare: Any, put: Any, read: Any, refusal: type[Exception]
 ) -> None:
     with pytest.raises(refusal):
@@ -104,12 +104,14 @@ def test_one_key_is_not_changed_twice(etcd: SingleEtcd, operations: list[Any]) -
         [op_delete(b"a", b"b"), PUT_B],
     ],
 )
-def test_what_does_not_conflict(etcd: SingleEtcd, operations: list[Any]) -> None:
+def test_operations_that_do_not_conflict_are_accepted(
+    etcd: SingleEtcd, operations: list[Any]
+) -> None:
     assert etcd.txn(success=operations).header.revision == 5
     etcd.txn(success=[PUT_A], failure=[PUT_A])
 
 
-def test_a_deletion_without_an_end_conflicts_with_no_put(etcd: SingleEtcd) -> None:
+def test_an_open_ended_delete_conflicts_with_no_put(etcd: SingleEtcd) -> None:
     etcd.txn(success=[op_put(b"c"), op_delete(b"\0", b"\0"), op_put(b"d")])
     assert etcd.keys(**ALL) == [b"d"]
 
@@ -153,13 +155,13 @@ def test_an_absent_key_is_zero_and_has_no_value(
     assert etcd.txn(compare=[absent]).succeeded is holds
 
 
-def test_an_interval_compare_must_hold_for_every_key(etcd: SingleEtcd) -> None:
+def test_a_range_compare_must_hold_for_every_key(etcd: SingleEtcd) -> None:
     created = {"target": Compare.VERSION, "result": Compare.GREATER}
     assert etcd.txn(compare=[Compare(**ALL, version=0, **created)]).succeeded
     assert not etcd.txn(compare=[Compare(**ALL, version=1, **created)]).succeeded
 
 
-def test_nested_compares_judge_the_state_before_the_transaction(etcd: SingleEtcd) -> None:
+def test_nested_compares_see_the_state_before_the_transaction(etcd: SingleEtcd) -> None:
     absent = Compare(key=b"new", target=Compare.VERSION, version=0)
     response = etcd.txn(success=[op_put(b"new"), op_txn(compare=[absent], success=[PUT_A])])
     assert response.responses[1].response_txn.succeeded
@@ -168,10 +170,10 @@ def test_nested_compares_judge_the_state_before_the_transaction(etcd: SingleEtcd
 # --- effects -----------------------------------------------------------------------------------
 @pytest.mark.parametrize("fields", [{}, {"lease": 7}])
 @pytest.mark.parametrize("seen", [1, 2])
-def test_what_kubernetes_writes_is_answered_as_all_transactions_are(
+def test_the_compare_and_put_fast_path_matches_the_general_path(
     seen: int, fields: dict[str, Any]
 ) -> None:
-    """A second compare, which always holds, takes it out of the short way."""
+    """A second compare, which always holds, forces the general path."""
     found = []
     for more in ([], [Compare(key=b"absent", target=Compare.VERSION, version=0)]):
         etcd = SingleEtcd()
@@ -185,14 +187,14 @@ def test_what_kubernetes_writes_is_answered_as_all_transactions_are(
     assert found[0][0].succeeded == (seen == 2)
 
 
-def test_such_a_write_needs_its_lease(etcd: SingleEtcd) -> None:
+def test_a_compare_and_put_needs_an_existing_lease(etcd: SingleEtcd) -> None:
     compare = Compare(key=b"a", target=Compare.MOD, mod_revision=2)
     with pytest.raises(errors.LeaseNotFound):
         etcd.txn(compare=[compare], success=[op_put(b"a", lease=9)])
     assert etcd.range(b"a").kvs[0].value == b"1"
 
 
-def test_all_changes_share_a_revision_and_count_subs(etcd: SingleEtcd) -> None:
+def test_all_changes_share_a_revision_and_get_consecutive_sub_revisions(etcd: SingleEtcd) -> None:
     etcd.txn(success=[op_put(b"x"), op_delete(b"a", b"c"), op_txn(success=[op_put(b"y")])])
     rows = etcd.replica.session.execute(
         "SELECT id>>22, id>>1&0x1fffff, id&1 FROM revisions ORDER BY 1, 2"
@@ -220,7 +222,7 @@ def test_ranges_see_earlier_writes_unless_they_name_a_revision(etcd: SingleEtcd)
     assert list(response.responses[2].response_range.kvs) == [kv(b"a", b"1", 2, 2, 1)]
 
 
-def test_nothing_changed_is_no_revision(etcd: SingleEtcd) -> None:
+def test_a_transaction_without_changes_creates_no_revision(etcd: SingleEtcd) -> None:
     assert etcd.txn(success=[op_delete(b"q"), op_txn()]).header.revision == 4
     assert etcd.put(b"z").header.revision == 5
 
@@ -234,7 +236,7 @@ def test_nothing_changed_is_no_revision(etcd: SingleEtcd) -> None:
         (op_range(b"a", revision=2), errors.Compacted),
     ],
 )
-def test_a_transaction_that_can_not_run_changes_nothing(
+def test_a_refused_transaction_changes_nothing(
     etcd: SingleEtcd, operation: rpc.RequestOp, error: type[Exception]
 ) -> None:
     etcd.compact(3)
@@ -245,7 +247,7 @@ def test_a_transaction_that_can_not_run_changes_nothing(
     assert etcd.put(b"x").header.revision == 5
 
 
-def test_the_first_of_two_mistakes_is_told(etcd: SingleEtcd) -> None:
+def test_the_first_of_two_errors_is_reported(etcd: SingleEtcd) -> None:
     read, nested = op_range(b"a", revision=5), op_txn(success=[op_put(b"a", lease=77)])
     for operations, error in (
         ([read, nested], errors.FutureRevision),
@@ -261,7 +263,7 @@ def test_a_put_in_the_same_transaction_does_not_help_ignore_value(etcd: SingleEt
         etcd.txn(success=[op_put(b"x"), op_put(b"y", ignore_lease=True)])
 
 
-# --- which way it goes -------------------------------------------------------------------------
+# --- local reads and writes through the log -------------------------------------------------------
 def test_a_transaction_of_ranges_stays_out_of_the_log(etcd: SingleEtcd) -> None:
     etcd.replica.written.clear()
     barriers = etcd.replica.barriers
@@ -276,7 +278,7 @@ def test_a_transaction_of_ranges_stays_out_of_the_log(etcd: SingleEtcd) -> None:
     assert etcd.replica.barriers == barriers + 1
 
 
-def test_it_is_serializable_only_if_every_range_is(etcd: SingleEtcd) -> None:
+def test_a_transaction_is_serializable_only_if_every_range_is(etcd: SingleEtcd) -> None:
     barriers = etcd.replica.barriers
     local = op_range(b"a", serializable=True)
     etcd.txn(success=[local], failure=[local])

@@ -1,4 +1,4 @@
-"""Upkeep: shrinking the database, announcing a downgrade, the hash of everything."""
+"""Maintenance calls: Defragment, Downgrade and Hash."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.single_etcd import SingleEtcd
 
 
 class Kept(SingleEtcd):
-    """A store and its upkeep."""
+    """A store with its maintenance service."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ CANCEL = rpc.DowngradeRequest.CANCEL
 
 
 # --- defragmentation ------------------------------------------------------------------------------
-def test_free_pages_are_given_back_in_steps_and_nothing_is_lost() -> None:
+def test_free_pages_are_released_in_steps_without_losing_data() -> None:
     etcd = Kept()
     etcd.fill_and_empty(600)
     before, digest = etcd.replica.status(), etcd.hash().hash
@@ -62,7 +62,7 @@ def test_free_pages_are_given_back_in_steps_and_nothing_is_lost() -> None:
     assert etcd.replica.session.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-def test_requests_get_in_between_the_steps() -> None:
+def test_requests_run_between_the_steps() -> None:
     etcd = Kept()
     etcd.fill_and_empty(600)
 
@@ -83,7 +83,7 @@ def test_requests_get_in_between_the_steps() -> None:
     assert KvCommandKind.PUT in kinds[first:last]
 
 
-def test_where_nothing_is_free_nothing_is_written() -> None:
+def test_nothing_is_written_without_free_pages() -> None:
     etcd = Kept()
     etcd.put(b"k")
     before = len(etcd.replica.written)
@@ -91,7 +91,7 @@ def test_where_nothing_is_free_nothing_is_written() -> None:
     assert len(etcd.replica.written) == before
 
 
-def test_a_caller_that_leaves_ends_the_work() -> None:
+def test_cancelling_the_call_stops_defragmentation() -> None:
     etcd = Kept()
     etcd.fill_and_empty(600)
 
@@ -108,7 +108,7 @@ def test_a_caller_that_leaves_ends_the_work() -> None:
     run_virtual(main)
 
 
-def test_a_step_that_fails_ends_the_work_with_its_error() -> None:
+def test_a_failed_step_ends_defragmentation_with_its_error() -> None:
     etcd = Kept()
     etcd.fill_and_empty(600)
     etcd.replica.fail_writes = errors.NoLeader()
@@ -118,7 +118,7 @@ def test_a_step_that_fails_ends_the_work_with_its_error() -> None:
 
 # --- downgrades -----------------------------------------------------------------------------------
 @pytest.mark.parametrize("version", ["3.5", "3.5.0", "3.5.21", "3.5.0-rc.1", "3.5.0+build"])
-def test_one_minor_version_can_be_gone_back(version: str) -> None:
+def test_a_downgrade_by_one_minor_version_is_allowed(version: str) -> None:
     etcd = Kept()
     for action in (VALIDATE, ENABLE):
         assert etcd.downgrade(action, version).version == "3.6"
@@ -149,7 +149,7 @@ def test_other_versions_are_refused(
     assert etcd.upkeep.downgrade_target == ""
 
 
-def test_a_downgrade_is_under_way_until_it_is_cancelled() -> None:
+def test_a_downgrade_is_in_progress_until_it_is_cancelled() -> None:
     etcd = Kept()
     etcd.downgrade(ENABLE, "3.5.0")
     for action in (VALIDATE, ENABLE):
@@ -161,7 +161,7 @@ def test_a_downgrade_is_under_way_until_it_is_cancelled() -> None:
     etcd.downgrade(ENABLE, "3.5.0")
 
 
-def test_two_that_begin_at_once_begin_one() -> None:
+def test_only_one_of_two_concurrent_downgrades_starts() -> None:
     etcd = Kept()
     command = KvCommand(
         KvCommandKind.DOWNGRADE, rpc.DowngradeRequest(action=ENABLE, version="3.5.0")
@@ -189,7 +189,7 @@ def test_an_unknown_action_is_refused() -> None:
 
 
 # --- hash -----------------------------------------------------------------------------------------
-def test_the_hash_of_everything_is_that_of_equal_stores_and_notices_any_table() -> None:
+def test_the_database_hash_matches_for_equal_stores_and_covers_every_table() -> None:
     one, other = Kept(), Kept()
     for etcd in (one, other):
         etcd.put(b"k", b"v")
@@ -209,8 +209,8 @@ def test_the_hash_of_everything_is_that_of_equal_stores_and_notices_any_table() 
 
 
 @pytest.mark.parametrize("alarm", [-1, 17, 300])
-def test_an_alarm_that_nobody_knows_is_not_raised(alarm: int) -> None:
-    # The real etcd ends itself; so did this server for what did not fit a byte.
+def test_an_unknown_alarm_type_is_not_activated(alarm: int) -> None:
+    # A real etcd exits for an unknown alarm type.
     one = Kept()
     request = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=5)
     request.alarm = alarm  # type: ignore[assignment]

@@ -1,4 +1,4 @@
-"""Readers see what is committed: not the writer's speculation, not compaction's holes."""
+"""Readers see only committed state: neither speculation nor a partly compacted revision."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def etcd() -> SingleEtcd:
 
 
 def speculate(etcd: SingleEtcd, *commands: KvCommand) -> bytes:
-    """Execute commands so that their rows are readable but not committed; return the note."""
+    """Execute commands without committing them, and return the entry metadata."""
     session = etcd.replica.session
     for command in commands:
         etcd.machine.execute(session, command)
@@ -88,7 +88,7 @@ def test_compaction_keeps_what_was_overwritten_only_after_its_revision(etcd: Sin
     ]
 
 
-def test_a_read_whose_snapshot_lacks_rows_is_refused_or_run_again(etcd: SingleEtcd) -> None:
+def test_a_read_whose_snapshot_lacks_rows_is_refused_or_retried(etcd: SingleEtcd) -> None:
     """Between choosing the revision and fixing the snapshot, compaction may go past it."""
     read, pending = etcd.replica.read_inline, []
 
@@ -149,7 +149,7 @@ def test_restoring_a_mark_undoes_every_counter(etcd: SingleEtcd) -> None:
     )
 
 
-def test_subscribers_hear_of_committed_changes_in_order(etcd: SingleEtcd) -> None:
+def test_subscribers_get_committed_changes_in_order(etcd: SingleEtcd) -> None:
     heard: list[Any] = []
     etcd.machine.subscribe_revision(heard.append)
     etcd.machine.subscribe_leases(heard.append)
@@ -159,18 +159,19 @@ def test_subscribers_hear_of_committed_changes_in_order(etcd: SingleEtcd) -> Non
     assert heard == [4, ((5, 60), (6, 60)), 5, ((5, commands.REVOKED_TTL),)]
 
 
-def test_too_many_lease_changes_for_a_note_say_so_to_other_members(etcd: SingleEtcd) -> None:
+def test_too_many_lease_changes_make_other_members_reload_the_table(etcd: SingleEtcd) -> None:
     heard: list[Any] = []
     etcd.machine.subscribe_leases(heard.append)
     many = range(1, commands.MAX_LISTED_LEASES + 2)
     etcd.replica.write_batch([grant(lease) for lease in many])
-    assert heard == [tuple((lease, 60) for lease in many)]  # who made the batch knows them all
+    # The member that executed the batch has the full list.
+    assert heard == [tuple((lease, 60) for lease in many)]
     note = commands.KvEntryMetadata(etcd.machine.revision, -1, -1, leases=None)
     etcd.machine.on_applied(1, commands.encode_kv_metadata(note))
     assert heard[1:] == [None]
 
 
-def test_the_largest_note_fits() -> None:
+def test_the_largest_entry_metadata_fits_its_limit() -> None:
     alarms = frozenset((2**64 - 1 - member, 2) for member in range(30))
     leases = tuple(
         (2**63 - 1 - lease, 9_000_000_000) for lease in range(commands.MAX_LISTED_LEASES)
@@ -182,7 +183,7 @@ def test_the_largest_note_fits() -> None:
         commands.decode_kv_metadata(b"\xff" + commands.encode_kv_metadata(note)[1:])
 
 
-def test_another_member_takes_everything_from_the_tables(etcd: SingleEtcd) -> None:
+def test_another_member_reloads_all_state_from_the_tables(etcd: SingleEtcd) -> None:
     etcd.grant(5)
     etcd.compact(2)
     machine = EtcdStateMachine()
@@ -231,7 +232,7 @@ def test_alarms_are_raised_listed_and_cleared(etcd: SingleEtcd) -> None:
     assert alarm(etcd, GET, rpc.NONE) == []
 
 
-def test_without_space_nothing_grows_but_the_rest_works(etcd: SingleEtcd) -> None:
+def test_the_nospace_alarm_refuses_only_growing_writes(etcd: SingleEtcd) -> None:
     alarm(etcd, ACTIVATE, rpc.NOSPACE)
     with pytest.raises(errors.NoSpace):
         etcd.put(b"x")
@@ -254,7 +255,7 @@ def test_a_corrupt_cluster_refuses_every_write(etcd: SingleEtcd) -> None:
 
 
 # --- history -----------------------------------------------------------------------------------
-def test_history_names_changes_in_order_and_what_they_replaced(etcd: SingleEtcd) -> None:
+def test_history_has_changes_in_order_with_their_previous_values(etcd: SingleEtcd) -> None:
     etcd.put(b"b", b"1")
     etcd.txn(success=[op_put(b"a", b"2"), op_put(b"c")])
     etcd.delete(b"a", b"c")
@@ -275,7 +276,7 @@ def test_history_names_changes_in_order_and_what_they_replaced(etcd: SingleEtcd)
     ("key", "end", "found"),
     [(b"b", b"", [3]), (b"b", b"c", [3]), (b"b", b"\0", [3, 4]), (b"a", b"c", [2, 3])],
 )
-def test_history_of_an_interval(etcd: SingleEtcd, key: bytes, end: bytes, found: list[int]) -> None:
+def test_history_of_a_key_range(etcd: SingleEtcd, key: bytes, end: bytes, found: list[int]) -> None:
     etcd.put(b"b")
     etcd.put(b"c")
     events = HistoryReader().read_events(etcd.replica.session, key, end, 1, 4)

@@ -19,12 +19,12 @@ from tests.kit.single_replica import SingleReplica
 
 
 class Leases:
-    """A lease service with short calls."""
+    """A lease service, with a short method for each call."""
 
     def __init__(self) -> None:
         self.machine = EtcdStateMachine()
         self.replica = SingleReplica(self.machine)
-        self.stood_s = 0.0  # by so much the clock went on while the process stood still
+        self.stood_s = 0.0  # how far the clock has advanced while the process was stalled
         loop = asyncio.get_running_loop()
         self.service = LeaseService(
             self.replica,
@@ -85,7 +85,7 @@ async def test_a_ttl_below_the_minimum_is_raised(leases: Leases) -> None:
 
 
 @running
-async def test_a_ttl_too_large_is_refused_before_the_id_is_looked_at(leases: Leases) -> None:
+async def test_an_excessive_ttl_is_refused_before_the_id_is_checked(leases: Leases) -> None:
     await leases.grant(9_000_000_000, 1)
     with pytest.raises(errors.LeaseTtlTooLarge):
         await leases.grant(9_000_000_001, 1)
@@ -103,7 +103,7 @@ async def test_the_server_picks_a_positive_id_or_takes_the_clients(leases: Lease
 
 
 @running
-async def test_the_leader_lists_first_what_ends_next(leases: Leases) -> None:
+async def test_the_leader_lists_leases_by_remaining_ttl(leases: Leases) -> None:
     for lease, ttl_s in ((1, 30), (2, 10), (3, 20)):
         await leases.grant(ttl_s, lease)
     assert await leases.known() == [2, 3, 1]
@@ -145,7 +145,7 @@ async def test_time_to_live(leases: Leases) -> None:
 
 
 @running
-async def test_keeping_alive_renews(leases: Leases) -> None:
+async def test_keep_alive_renews_the_lease(leases: Leases) -> None:
     await leases.grant(5, 1)
     for _ in range(10):
         await asyncio.sleep(4)
@@ -155,7 +155,7 @@ async def test_keeping_alive_renews(leases: Leases) -> None:
 
 
 @running
-async def test_an_unknown_lease_keeps_alive_with_zero(leases: Leases) -> None:
+async def test_keep_alive_of_an_unknown_lease_returns_ttl_zero(leases: Leases) -> None:
     assert await leases.keep_alive(9) == 0
 
 
@@ -172,7 +172,7 @@ async def test_an_unrenewed_lease_expires_with_its_keys_and_not_early(leases: Le
 
 
 @running
-async def test_leases_that_end_together_do_not_wait_for_each_others_scans(leases: Leases) -> None:
+async def test_leases_that_expire_together_are_revoked_in_one_scan(leases: Leases) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("dqlite_py.lease.service.MAX_QUEUED_REVOKES", 2)
         for lease in range(1, 10):
@@ -183,7 +183,7 @@ async def test_leases_that_end_together_do_not_wait_for_each_others_scans(leases
 
 
 @running
-async def test_no_lease_ends_for_a_time_in_which_the_leader_stood_still(leases: Leases) -> None:
+async def test_a_stall_of_the_leader_does_not_count_against_leases(leases: Leases) -> None:
     await leases.grant(5, 1)
     leases.stood_s = 30.0
     await asyncio.sleep(4.9)
@@ -193,7 +193,7 @@ async def test_no_lease_ends_for_a_time_in_which_the_leader_stood_still(leases: 
 
 
 @running
-async def test_nor_if_it_stood_still_while_it_ended_others(leases: Leases) -> None:
+async def test_a_stall_during_revocations_does_not_count_either(leases: Leases) -> None:
     await leases.grant(2, 1)
     await leases.grant(5, 2)
 
@@ -237,7 +237,7 @@ async def test_a_new_leader_grants_full_ttl_and_an_election_timeout(leases: Leas
 
 
 @running
-async def test_whoever_waits_for_a_revoke_asks_the_next_leader(leases: Leases) -> None:
+async def test_a_keepalive_waiting_for_a_revoke_retries_on_the_next_leader(leases: Leases) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_writes = errors.RequestTimeout()
     await asyncio.sleep(5.2)
@@ -259,7 +259,7 @@ async def test_without_any_leader_a_keepalive_times_out(leases: Leases) -> None:
 
 
 @running
-async def test_a_leader_that_can_not_confirm_itself_revokes_nothing(leases: Leases) -> None:
+async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(leases: Leases) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_barriers = errors.RequestTimeout()
     await asyncio.sleep(30)
@@ -270,7 +270,7 @@ async def test_a_leader_that_can_not_confirm_itself_revokes_nothing(leases: Leas
 
 
 @running
-async def test_an_expiry_ordered_under_an_earlier_leadership_does_nothing(leases: Leases) -> None:
+async def test_an_expiry_queued_under_an_earlier_leadership_does_nothing(leases: Leases) -> None:
     """The command may wait out an election and run when the lease has been renewed elsewhere."""
     await leases.grant(5, 1)
     await asyncio.sleep(4.9)
@@ -300,7 +300,9 @@ async def test_an_expiry_is_never_forwarded(leases: Leases) -> None:
 
 
 @running
-async def test_more_changes_than_a_note_holds_are_read_from_the_table(leases: Leases) -> None:
+async def test_more_changes_than_fit_in_entry_metadata_are_read_from_the_table(
+    leases: Leases,
+) -> None:
     grants = [
         KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=5))
         for lease in range(1, 101)

@@ -1,4 +1,4 @@
-"""The book of deadlines, on a clock that the test holds."""
+"""The lessor's deadlines, on a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ GRACE_S = 1.0
 
 @pytest.fixture
 def lessor() -> Lessor:
-    """Leases 1 of 10 s and 2 of 20 s, granted at 100 s."""
+    """Return a lessor with lease 1 (10 s) and lease 2 (20 s), both granted at 100 s."""
     lessor = Lessor(grace_s=GRACE_S)
     lessor.promote([], 0.0)
     lessor.add_lease(1, 10, 100.0)
@@ -28,7 +28,7 @@ def test_a_lease_is_due_at_its_deadline_and_not_before(lessor: Lessor) -> None:
     assert lessor.take_expired(120.0, 10) == [2]
 
 
-def test_it_is_handed_out_once(lessor: Lessor) -> None:
+def test_an_expired_lease_is_returned_once(lessor: Lessor) -> None:
     assert lessor.take_expired(110.0, 10) == [1]
     assert lessor.take_expired(115.0, 10) == []
     assert lessor.is_revoking(1)
@@ -48,7 +48,7 @@ def test_an_expired_lease_is_not_renewed_even_before_its_revoke_is_queued(lessor
     assert lessor.remaining_s(1, 110.0) == (0.0, 10)
 
 
-def test_time_in_which_nobody_could_renew_does_not_count(lessor: Lessor) -> None:
+def test_extending_all_leases_postpones_their_expiry(lessor: Lessor) -> None:
     lessor.extend_all(3.0)
     assert lessor.take_expired(112.9, 10) == []
     assert lessor.remaining_s(1, 112.0) == (1.0, 10)
@@ -67,7 +67,7 @@ def test_a_revoked_lease_is_forgotten(lessor: Lessor) -> None:
     assert lessor.take_expired(200.0, 10) == [2]
 
 
-def test_a_failed_revoke_comes_again_later_and_stays_expired(lessor: Lessor) -> None:
+def test_a_failed_revoke_is_retried_and_the_lease_stays_expired(lessor: Lessor) -> None:
     lessor.take_expired(110.0, 10)
     lessor.retry_revoke_later(1, 111.0)
     assert lessor.renew(1, 111.0) is RenewalFailure.EXPIRED
@@ -75,7 +75,7 @@ def test_a_failed_revoke_comes_again_later_and_stays_expired(lessor: Lessor) -> 
     assert lessor.take_expired(111.0 + rules.REVOKE_RETRY_DELAY_S, 10) == [1]
 
 
-def test_a_grant_told_twice_does_not_revive(lessor: Lessor) -> None:
+def test_a_duplicate_grant_does_not_revive_a_lease(lessor: Lessor) -> None:
     lessor.take_expired(110.0, 10)
     lessor.add_lease(1, 10, 111.0)
     assert lessor.renew(1, 111.0) is RenewalFailure.EXPIRED

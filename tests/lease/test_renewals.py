@@ -1,4 +1,4 @@
-"""Renewals that come together go to the leader together."""
+"""Concurrent lease renewals are sent to the leader in batches."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ ROUND_S = 1.0
 
 
 class Leader:
-    """Renews for 9 s after a second; leases above 100 are gone, 100 waits for its revoke.
+    """A fake leader that responds after one second and renews leases for 9 s.
 
-    So do those from 1000 on.
+    Leases from 101 to 999 do not exist. Lease 100 and those from 1000 on wait for their revocation.
     """
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ def play(scene: Callable[[RenewalBatcher, Leader], Awaitable[None]]) -> None:
     run_virtual(main)
 
 
-def test_what_comes_during_a_round_shares_the_next_and_no_lease_is_in_it_twice() -> None:
+def test_renewals_during_a_batch_share_the_next_one_without_duplicates() -> None:
     async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         for lease in range(MAX_BATCHES_IN_FLIGHT):
             renewals.renew(lease)
@@ -76,7 +76,7 @@ def test_what_comes_during_a_round_shares_the_next_and_no_lease_is_in_it_twice()
     play(scene)
 
 
-def test_all_of_a_round_hear_why_it_failed_and_the_next_one_goes() -> None:
+def test_a_failed_batch_fails_all_its_renewals_but_not_the_next_batch() -> None:
     async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         leader.failure = errors.RequestTimeout()
         for renewed in [renewals.renew(lease) for lease in (1, 2)]:
@@ -88,7 +88,7 @@ def test_all_of_a_round_hear_why_it_failed_and_the_next_one_goes() -> None:
     play(scene)
 
 
-def test_thousands_that_have_expired_hold_up_no_other_though_their_clients_ask_again() -> None:
+def test_thousands_of_retried_expired_leases_do_not_block_other_renewals() -> None:
     async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         expired = range(1000, 1000 + 2 * MAX_SINGLE_RENEWALS_IN_FLIGHT)
         asked = []
@@ -103,7 +103,7 @@ def test_thousands_that_have_expired_hold_up_no_other_though_their_clients_ask_a
     play(scene)
 
 
-def test_a_lease_whose_revoke_is_under_way_holds_up_no_other() -> None:
+def test_a_lease_that_is_being_revoked_does_not_block_other_renewals() -> None:
     async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         expired, kept = renewals.renew(100), renewals.renew(1)
         assert await kept == 9
@@ -115,7 +115,7 @@ def test_a_lease_whose_revoke_is_under_way_holds_up_no_other() -> None:
     play(scene)
 
 
-def test_a_leader_that_does_not_know_rounds_is_asked_for_each_lease_alone() -> None:
+def test_a_leader_without_batch_support_gets_individual_renewals() -> None:
     async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
         leader.failure = errors.PeerFailed(detail="unknown call")
         assert [await renewed for renewed in [renewals.renew(1), renewals.renew(2)]] == [8, 8]

@@ -34,8 +34,7 @@ _PROXY = "there is no proxy"
 _SNAP = "there are no .snap files: a snapshot is the database files"
 _NOT_TOLD = "who sends a snapshot is known when it is installed, not before"
 
-# etcd's series that have no meaning or no true value here; a name that ends in * stands for all
-# that begin so.
+# etcd's metrics that have no meaning or no correct value here. A trailing * matches any suffix.
 ABSENT = {
     "etcd_server_go_version": "no Go",
     "etcd_server_apply_duration_seconds": "members apply pages, not operations: "
@@ -113,7 +112,7 @@ what Prometheus' client libraries tell of any process.
 
 
 def page() -> str:
-    """Return the whole page."""
+    """Return the content of docs/metrics.md."""
     rows = {
         name: (one.kind, one.label_names, one.help_text) for name, one in METRIC_FAMILIES.items()
     }
@@ -127,7 +126,7 @@ def page() -> str:
 
 
 def is_absent(name: str) -> bool:
-    """Tell whether ``name`` is one of those not shown."""
+    """Return whether ``name`` is listed as an etcd metric that is not exported."""
     return any(
         name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern
         for pattern in ABSENT
@@ -135,7 +134,7 @@ def is_absent(name: str) -> bool:
 
 
 def main() -> int:
-    """Write the page, or with --check tell whether it is as it would be written."""
+    """Write the page, or with --check only verify that it is up to date."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true")
     if parser.parse_args().check:

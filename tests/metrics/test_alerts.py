@@ -1,6 +1,6 @@
-"""The alerts and the dashboard of ``deploy/``: each alert is raised by what it is for, alone.
+"""The alerts and the dashboard in ``deploy/``: each alert fires for its own condition only.
 
-Debian's ``promtool`` evaluates the rules as Prometheus does, over what a real server has shown.
+Debian's ``promtool`` evaluates the rules as Prometheus does, on metrics scraped from a real server.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PARTS: Final = re.compile(r"_(bucket|sum|count)$")
 MINUTES: Final = 60
 DAY_S: Final = 86_400
 
-# What raises each alert: series as promtool writes them, `first+step x times`, one value a minute.
+# The input that fires each alert, in promtool's notation `first+step x times`, one value a minute.
 STEADY: Final = f"x{MINUTES}"
 PROVOKED: Final[dict[str, dict[str, str]]] = {
     "ServerDown": {"up": f"0{STEADY}"},
@@ -73,19 +73,19 @@ def rules() -> list[dict[str, Any]]:
 
 
 def queries() -> list[str]:
-    """Return what the panels of the dashboard ask for."""
+    """Return the queries of the dashboard's panels."""
     panels = json.loads(DASHBOARD.read_text())["panels"]
     return [target["expr"] for panel in panels for target in panel["targets"]]
 
 
-def test_alerts_and_dashboard_are_about_series_that_there_are() -> None:
+def test_alerts_and_dashboard_use_only_existing_metrics() -> None:
     asked = [*(rule["expr"] for rule in rules()), *queries()]
     names = {PARTS.sub("", name) for text in asked for name in NAME.findall(text)}
     assert len(names) > 20
     assert names - {*METRIC_FAMILIES, *CALLS, *PROCESS} == set()
 
 
-def test_the_manual_says_of_each_alert_what_to_do() -> None:
+def test_the_manual_has_instructions_for_each_alert() -> None:
     table = PAGE.read_text().partition("| alert | what to do |")[2]
     assert re.findall(r"^\| (\w+) \|", table, re.MULTILINE) == [rule["alert"] for rule in rules()]
 
@@ -107,7 +107,7 @@ def test_prometheus_understands_the_dashboard(tmp_path: Path) -> None:
 
 
 def recorded(shown: Scrape) -> dict[str, str]:
-    """Return what alerts look at of a real server, as it would stay for an hour."""
+    """Return the metrics that alerts use, scraped from a real server and held for an hour."""
     wanted = {name for rule in rules() for name in NAME.findall(rule["expr"])}
     return {"up": f"1{STEADY}"} | {
         name + "{" + ",".join(f'{label}="{text}"' for label, text in sorted(labels)) + "}": (
@@ -119,7 +119,7 @@ def recorded(shown: Scrape) -> dict[str, str]:
 
 
 def case(name: str, series: dict[str, str]) -> dict[str, Any]:
-    """Return a test of promtool: after an hour this alert is raised and no other; "" for none."""
+    """Return a promtool test in which only this alert fires after an hour; "" means none."""
     placed = {}
     for one, values in series.items():
         family, _, labels = one.rstrip("}").partition("{")
@@ -142,7 +142,7 @@ def case(name: str, series: dict[str, str]) -> dict[str, Any]:
 
 
 @pytest.mark.process
-def test_each_alert_is_raised_by_what_it_is_for(tmp_path: Path) -> None:
+def test_each_alert_fires_for_its_own_condition(tmp_path: Path) -> None:
     assert list(PROVOKED) == [rule["alert"] for rule in rules()]
     with Cluster(size=1) as cluster:
         usual = recorded(scrape(cluster.start().members[0]))

@@ -1,4 +1,4 @@
-"""etcd's series are shown with its types and labels, or listed with the reason why not."""
+"""Each of etcd's metrics is exported with etcd's type and labels, or listed with a reason."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.kit.requirements import real_etcd, requires
 from tests.kit.scraping import scrape
 from tests.metrics.metrics_page import ABSENT, CALLS, PAGE, PROCESS, is_absent, page
 
-# Of etcd 3.6 and 3.7; many are shown only once something has happened.
+# Metrics of etcd 3.6 and 3.7, many of which etcd exports only after their first event.
 LATER = """
 etcd_server_client_requests_total etcd_server_healthcheck etcd_server_healthchecks_total
 etcd_server_request_duration_seconds etcd_server_range_duration_seconds
@@ -50,11 +50,11 @@ def test_the_page_is_current() -> None:
     assert PAGE.read_text() == page(), "write it again: python -m tests.metrics.metrics_page"
 
 
-def test_what_dashboards_and_alerts_use_is_shown() -> None:
+def test_metrics_used_by_etcd_dashboards_and_alerts_are_exported() -> None:
     assert set(MIXIN.split()) - SHOWN == set()
 
 
-def test_series_of_later_versions_are_shown_or_listed() -> None:
+def test_metrics_of_later_etcd_versions_are_exported_or_listed() -> None:
     assert {name for name in LATER.split() if name not in SHOWN and not is_absent(name)} == set()
     assert not [name for name in SHOWN if is_absent(name)]
     assert all(ABSENT.values())
@@ -62,7 +62,7 @@ def test_series_of_later_versions_are_shown_or_listed() -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("version", VERSIONS)
-def test_series_of_the_real_etcd_are_shown_alike_or_listed(version: EtcdVersion) -> None:
+def test_metrics_of_a_real_etcd_are_exported_alike_or_listed(version: EtcdVersion) -> None:
     requires(real_etcd(version))
     options = Options(extra=("--metrics=extensive",))
     with Cluster(Etcd(version), size=1, options=options) as cluster:

@@ -1,4 +1,4 @@
-"""The text that Prometheus reads, and the counts behind it."""
+"""The Prometheus text format, the histogram and the registry."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def samples(exposition: str) -> dict[tuple[str, frozenset[tuple[str, str]]], flo
     return found
 
 
-def test_a_value_on_a_bound_belongs_below_it() -> None:
+def test_a_bucket_bound_is_inclusive() -> None:
     histogram = Histogram((1.0, 2.0))
     for value in (0.5, 1.0, 1.5, 2.0, 7.0):
         histogram.observe(value)
@@ -45,7 +45,7 @@ def test_label_values_are_escaped() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(METRIC_FAMILIES))
-def test_every_series_is_read_as_what_it_is(name: str) -> None:
+def test_every_metric_is_parsed_with_its_declared_type(name: str) -> None:
     series = METRIC_FAMILIES[name]
     value: float | Histogram = Histogram((1.0,)) if series.kind == HISTOGRAM else 3
     values: MetricValues = (
@@ -58,13 +58,13 @@ def test_every_series_is_read_as_what_it_is(name: str) -> None:
     labels = frozenset((label, "x") for label in series.label_names)
     if series.kind == HISTOGRAM:
         assert samples(exposition)[f"{name}_count", labels] == 0
-    else:  # Python's parser ends the name of every counter with _total, Prometheus' does not
+    else:  # Python's parser appends _total to every counter's name; Prometheus does not
         ending = "_total" if series.kind == COUNTER and not name.endswith("_total") else ""
         assert samples(exposition)[name + ending, labels] == 3
     assert series.kind in {GAUGE, COUNTER, HISTOGRAM}
 
 
-def test_what_can_not_be_known_is_left_out() -> None:
+def test_a_metric_with_an_unknown_value_is_omitted() -> None:
     def unknown() -> float:
         raise NoLeader
 

@@ -1,4 +1,4 @@
-"""What a control plane rests on: catching up under load, progress, compaction, bounds."""
+"""Watch behaviour that Kubernetes relies on: catching up, progress, compaction, limits."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ from tests.kit.watching import WatchClient
 
 
 async def write_for_ever(world: World) -> None:
-    """Commit a revision in every turn of the event loop, so that there is always news."""
+    """Commit a revision in every event loop iteration, so that the hub is never idle."""
     while True:
         world.store.commit((b"k", b"v"))
         await asyncio.sleep(0)
 
 
-def test_a_watcher_catches_up_while_writes_never_cease() -> None:
+def test_a_watcher_catches_up_under_constant_writes() -> None:
     async def scenario(world: World) -> None:
-        world.replica.delay_s = lambda: 0.0  # a read takes two turns, in which revisions appear
+        # A read takes two loop iterations, during which new revisions appear.
+        world.replica.delay_s = lambda: 0.0
         for _ in range(100):
             world.store.commit((b"k", b"v"))
         await world.quiet()
@@ -41,7 +42,7 @@ def test_a_watcher_catches_up_while_writes_never_cease() -> None:
     watching(scenario)
 
 
-def test_nothing_comes_after_a_cancellation_whose_history_was_being_read() -> None:
+def test_no_events_follow_a_cancellation_during_a_history_read() -> None:
     async def scenario(world: World) -> None:
         for _ in range(100):
             world.store.commit((b"k", b"v"))
@@ -58,7 +59,7 @@ def test_nothing_comes_after_a_cancellation_whose_history_was_being_read() -> No
     watching(scenario)
 
 
-def test_progress_is_answered_while_writes_never_cease() -> None:
+def test_a_progress_request_gets_a_response_under_constant_writes() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         client.create(b"other")
@@ -91,7 +92,8 @@ def test_progress_covers_every_watcher_of_the_stream() -> None:
         await world.quiet()
         client.ask_progress()
         await world.quiet()
-        assert not [r for r in client.responses if r.watch_id == -1]  # one begins in the future
+        # One watcher starts at a future revision.
+        assert not [r for r in client.responses if r.watch_id == -1]
         client.cancel(2)
         client.ask_progress()
         await world.quiet()
@@ -102,14 +104,14 @@ def test_progress_covers_every_watcher_of_the_stream() -> None:
     watching(scenario)
 
 
-def test_compacting_at_the_newest_revision_takes_nothing_from_those_up_to_date() -> None:
+def test_compacting_at_the_newest_revision_does_not_affect_synced_watchers() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         client.create(b"k", prev_kv=True)
         await client.received(1)
         for value in (b"2", b"3", b"4"):
             world.store.commit((b"k", value))
-        world.store.compact(4, rows=False)  # the hub has not had its turn
+        world.store.compact(4, rows=False)  # the hub has not run yet
         await world.quiet()
         events = [event for response in client.responses[1:] for event in response.events]
         assert [event.kv.value for event in events] == [b"2", b"3", b"4"]
@@ -118,7 +120,7 @@ def test_compacting_at_the_newest_revision_takes_nothing_from_those_up_to_date()
     watching(scenario)
 
 
-def test_the_same_compaction_cancels_who_is_behind() -> None:
+def test_compacting_at_the_newest_revision_cancels_unsynced_watchers() -> None:
     async def scenario(world: World) -> None:
         for value in (b"2", b"3", b"4"):
             world.store.commit((b"k", value))
@@ -132,7 +134,7 @@ def test_the_same_compaction_cancels_who_is_behind() -> None:
     watching(scenario)
 
 
-def test_clients_that_read_nothing_hold_no_more_history_than_their_share() -> None:
+def test_clients_that_do_not_read_stay_within_their_outbox_limit() -> None:
     limits = WatchLimits(max_queued_bytes=100_000, stream_min_bytes=1000)
 
     async def scenario(world: World) -> None:
@@ -155,7 +157,7 @@ def test_clients_that_read_nothing_hold_no_more_history_than_their_share() -> No
     watching(scenario, limits)
 
 
-def test_a_watcher_too_many_is_refused_until_there_is_room() -> None:
+def test_watchers_are_refused_while_the_memory_limit_is_reached() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         for _ in range(4):
@@ -170,13 +172,13 @@ def test_a_watcher_too_many_is_refused_until_there_is_room() -> None:
     watching(scenario, WatchLimits(max_watchers_bytes=2 * WATCHER_OVERHEAD_BYTES + 1000))
 
 
-def test_what_the_caller_refuses_is_created_and_cancelled_with_its_reason() -> None:
+def test_an_unauthorized_watch_is_created_and_cancelled_with_the_reason() -> None:
     def refusal(request: rpc.WatchCreateRequest) -> str:
         return "no" if request.key == b"secret" else ""
 
     async def scenario(world: World) -> None:
         client = world.client(refusal=refusal)
-        client.create(b"secret", b"a")  # also an empty interval: what may not be asked comes first
+        client.create(b"secret", b"a")  # also an empty range, but authorization is checked first
         client.create(b"open")
         refused, created = await client.received(2)
         assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
@@ -186,7 +188,7 @@ def test_what_the_caller_refuses_is_created_and_cancelled_with_its_reason() -> N
     watching(scenario)
 
 
-def test_a_stream_whose_client_reads_nothing_ends_with_the_hub_too() -> None:
+def test_a_stream_blocked_on_its_client_ends_when_the_hub_stops() -> None:
     async def scenario(world: World) -> None:
         client = WatchClient(world.hub)
         client.open.clear()

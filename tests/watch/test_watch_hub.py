@@ -41,7 +41,7 @@ def test_created_comes_first_and_live_events_one_response_a_revision() -> None:
     watching(scenario)
 
 
-def test_a_start_in_the_past_replays_and_then_goes_on_live() -> None:
+def test_a_start_in_the_past_replays_history_and_then_continues_live() -> None:
     async def scenario(world: World) -> None:
         for number in range(2500):
             world.store.commit((b"k", b"%d" % number))
@@ -102,7 +102,7 @@ def test_a_compacted_start_is_created_and_then_cancelled() -> None:
         ({"key": b"b", "watch_id": 7}, DUPLICATE_ID_CANCEL_REASON),
     ],
 )
-def test_a_watch_that_can_not_be_is_created_and_cancelled_at_once(
+def test_an_invalid_watch_is_created_and_cancelled_in_one_response(
     request_fields: dict[str, object], reason: str
 ) -> None:
     async def scenario(world: World) -> None:
@@ -116,7 +116,7 @@ def test_a_watch_that_can_not_be_is_created_and_cancelled_at_once(
     watching(scenario)
 
 
-def test_ids_are_given_out_in_order_skip_used_ones_and_can_be_used_again() -> None:
+def test_ids_are_assigned_in_order_skip_used_ones_and_can_be_reused() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         client.create(b"k", watch_id=1)
@@ -157,7 +157,7 @@ def test_filters_leave_no_empty_responses() -> None:
     watching(scenario)
 
 
-def test_previous_pairs_come_only_when_asked_and_never_with_a_create() -> None:
+def test_prev_kv_is_sent_only_if_requested_and_never_for_a_new_key() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         client.create(b"k", prev_kv=True)
@@ -176,7 +176,7 @@ def test_previous_pairs_come_only_when_asked_and_never_with_a_create() -> None:
     watching(scenario)
 
 
-def test_previous_pairs_at_or_below_the_compact_revision_are_not_told() -> None:
+def test_prev_kv_is_omitted_at_or_below_the_compact_revision() -> None:
     async def scenario(world: World) -> None:
         for value in (b"2", b"3", b"4"):
             world.store.commit((b"k", value))
@@ -192,7 +192,7 @@ def test_previous_pairs_at_or_below_the_compact_revision_are_not_told() -> None:
     watching(scenario)
 
 
-def test_large_responses_are_split_only_for_those_who_allow_it() -> None:
+def test_large_responses_are_fragmented_only_if_requested() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         client.create(*EVERYTHING, fragment=True)
@@ -211,7 +211,7 @@ def test_large_responses_are_split_only_for_those_who_allow_it() -> None:
     watching(scenario, WatchLimits(fragment_bytes=1000))
 
 
-def test_progress_is_notified_to_idle_synced_watchers_that_asked() -> None:
+def test_progress_is_sent_to_idle_synced_watchers_that_requested_it() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         client.create(b"k", progress_notify=True)
@@ -230,10 +230,10 @@ def test_progress_is_notified_to_idle_synced_watchers_that_asked() -> None:
     watching(scenario, WatchLimits(progress_interval_s=10.0))
 
 
-def test_asked_progress_comes_after_all_events_up_to_its_revision() -> None:
+def test_requested_progress_follows_all_events_up_to_its_revision() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
-        client.ask_progress()  # no watchers: no answer
+        client.ask_progress()  # no watchers, so no response
         client.create(b"k")
         await client.received(1)
         world.store.commit((b"k", b"v"))
@@ -246,7 +246,7 @@ def test_asked_progress_comes_after_all_events_up_to_its_revision() -> None:
     watching(scenario)
 
 
-def test_asked_progress_is_not_answered_while_a_watcher_is_behind() -> None:
+def test_a_progress_request_is_ignored_while_a_watcher_is_unsynced() -> None:
     async def scenario(world: World) -> None:
         world.store.commit((b"k", b"v"))
         await world.quiet()

@@ -1,7 +1,7 @@
-"""Any order of writes, requests, stalls, compactions and failures: nothing is skipped, repeated,
-reordered or overtaken.
+"""No sequence of writes, requests, stalls, compactions and failures loses or reorders an event.
 
-Hypothesis shrinks what fails to the shortest story. ``WATCH_STORIES=5000`` tells more of them.
+No event may be duplicated or overtaken by a progress notification either. Hypothesis shrinks a
+failure to the shortest scenario. ``WATCH_STORIES=5000`` runs more scenarios.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ STEPS = st.one_of(
 
 
 class Story:
-    """One run of steps."""
+    """One scenario: a hub with its clients, and a method for each kind of step."""
 
     def __init__(self, steps: list[Any], seed: int) -> None:
         self.steps = steps
@@ -118,7 +118,10 @@ class Story:
             await self.commit([(self.rng.choice(KEYS), self.rng.random() < 0.2, 20)])
 
     async def create(self, number: int, fields: dict[str, Any], start: int) -> None:
-        """``start``: 0 now, negative as it is, otherwise counted from 100, the newest revision."""
+        """Create a watcher.
+
+        ``start`` is 0 for now, negative as given, or else relative to 100 = newest.
+        """
         one, model, _ = self.open[number]
         if start > 0:
             start = max(1, self.store.revision + start - 100)
@@ -143,7 +146,7 @@ class Story:
         self.store.compact(oldest + int(part * (self.store.revision - oldest)), rows=rows)
 
     async def install(self, count: int, rows: bool) -> None:
-        """A snapshot: many revisions at once, of which the oldest may be gone already."""
+        """Install a snapshot: many revisions at once, of which the oldest may be compacted."""
         told, self.store.told = self.store.told, []
         await self.burst(count)
         if rows:
@@ -166,7 +169,7 @@ class Story:
         await asyncio.sleep(seconds)
 
     def check(self) -> tuple[int, int]:
-        """Judge every stream; return how many events and progress notifications there were."""
+        """Check every stream, and return the numbers of events and progress notifications."""
         for one, model in self.ended:
             model.check(one.responses, complete=False)
         for one, model, _ in self.open:
@@ -183,15 +186,15 @@ class Story:
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 @given(st.lists(STEPS, min_size=5, max_size=80), st.integers(0, 1000))
-def test_any_story_is_told_right(steps: list[Any], seed: int) -> None:
+def test_any_scenario_matches_the_model(steps: list[Any], seed: int) -> None:
     story = Story(steps, seed)
     run_virtual(story.main)
     story.check()
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_long_stories_are_told_right(seed: int) -> None:
-    """Long ones reach what short ones do not; they have to tell something."""
+def test_long_scenarios_match_the_model(seed: int) -> None:
+    """Long scenarios reach states that short ones do not, and must produce some events."""
     rng = random.Random(seed)
     steps = [draw(rng) for _ in range(400)]
     story = Story(steps, seed)
@@ -218,7 +221,7 @@ WEIGHTS = {
 
 
 def draw(rng: random.Random) -> tuple[Any, ...]:
-    """Return one random step, as Hypothesis would, quickly."""
+    """Return one random step, like Hypothesis but faster."""
     number = rng.randrange(CLIENTS)
     kind = rng.choices(*zip(*WEIGHTS.items(), strict=True))[0]
     chosen: dict[str, tuple[Any, ...]] = {

@@ -1,4 +1,4 @@
-"""Many watchers, slow clients, compactions: everyone gets exactly what the model says."""
+"""With many watchers, slow clients and compactions, each watcher gets what the model predicts."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ class Run:
             if response.watch_id == -1:
                 promised = max(promised, response.header.revision)
             elif response.created:
-                promised = 0  # a new watcher may look back
+                promised = 0  # a new watcher may start at an earlier revision
             for event in response.events:
                 assert event.kv.mod_revision > promised
 

@@ -1,4 +1,4 @@
-"""The span index against a plain search."""
+"""The watcher index gives the same matches as a linear search."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.kit.watching import inside
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_matching_equals_a_plain_search_while_spans_come_and_go(seed: int) -> None:
+def test_matching_equals_a_linear_search_while_watchers_come_and_go(seed: int) -> None:
     rng = random.Random(seed)
     index: WatcherIndex[int] = WatcherIndex()
     model: dict[int, tuple[bytes, bytes]] = {}
@@ -32,7 +32,7 @@ def test_matching_equals_a_plain_search_while_spans_come_and_go(seed: int) -> No
         assert sorted(found) == sorted(w for w, span in model.items() if inside(key, *span))
 
 
-def test_disjoint_spans_are_found_without_visiting_them_all() -> None:
+def test_disjoint_ranges_are_found_without_visiting_them_all() -> None:
     index: WatcherIndex[int] = WatcherIndex()
     visited = 0
     for number in range(10_000):

@@ -32,7 +32,7 @@ def delete(key: bytes, end: bytes = b"") -> KvCommand:
     return KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key, range_end=end))
 
 
-def test_history_and_live_events_come_from_the_tables_with_their_previous_pairs() -> None:
+def test_past_and_live_events_come_from_the_tables_with_prev_kv() -> None:
     async def main() -> None:
         machine = EtcdStateMachine()
         replica = SingleReplica(machine)
@@ -71,8 +71,8 @@ def test_history_and_live_events_come_from_the_tables_with_their_previous_pairs(
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_who_was_behind_is_told_what_all_others_are(seed: int) -> None:
-    """Whole revisions, in order, whichever way their events are encoded."""
+def test_bulk_encoded_events_equal_individually_encoded_ones(seed: int) -> None:
+    """Both encodings give complete revisions in order."""
     rng, etcd, history = random.Random(seed), SingleEtcd(), HistoryReader()
     etcd.grant(7)
     sizes = [0, 1, 100, 127, 300, 5_000, *([17_000] if seed % 2 else [])]

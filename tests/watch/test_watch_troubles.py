@@ -1,4 +1,4 @@
-"""Watching when something is slow, gone or ending, on virtual time."""
+"""Watches with slow clients, failing reads and shutdown, on virtual time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.kit.watch_world import EVERYTHING, World, watching
 from tests.kit.watching import WatchClient
 
 
-def test_a_client_that_reads_nothing_holds_up_nobody_and_little_memory() -> None:
+def test_a_client_that_does_not_read_blocks_no_others_and_uses_little_memory() -> None:
     async def scenario(world: World) -> None:
         stuck, quick = world.client(), world.client()
         for client in (stuck, quick):
@@ -63,7 +63,7 @@ def test_falling_behind_a_compaction_cancels() -> None:
     watching(scenario, WatchLimits(stream_max_bytes=64 * 1024))
 
 
-def test_history_taken_by_an_installed_snapshot_cancels_those_who_missed_it() -> None:
+def test_an_installed_snapshot_cancels_watchers_that_missed_its_history() -> None:
     async def scenario(world: World) -> None:
         client = world.client()
         client.create(b"k")
@@ -86,7 +86,7 @@ def test_history_taken_by_an_installed_snapshot_cancels_those_who_missed_it() ->
 
 
 @pytest.mark.parametrize("trouble", [NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests])
-def test_reads_that_may_succeed_the_next_time_are_repeated(trouble: type[DqliteError]) -> None:
+def test_transient_read_errors_are_retried(trouble: type[DqliteError]) -> None:
     async def scenario(world: World) -> None:
         world.store.commit((b"k", b"2"))
         await world.quiet()
@@ -103,7 +103,7 @@ def test_reads_that_may_succeed_the_next_time_are_repeated(trouble: type[DqliteE
     watching(scenario)
 
 
-def test_a_read_that_fails_for_good_ends_that_stream_only() -> None:
+def test_a_permanent_read_error_ends_only_that_stream() -> None:
     async def scenario(world: World) -> None:
         world.store.commit((b"k", b"2"))
         await world.quiet()
@@ -122,7 +122,7 @@ def test_a_read_that_fails_for_good_ends_that_stream_only() -> None:
     watching(scenario)
 
 
-def test_history_is_not_read_when_nobody_watches_live() -> None:
+def test_history_is_not_read_without_synced_watchers() -> None:
     async def scenario(world: World) -> None:
         for _ in range(10):
             world.store.commit((b"k", b"v"))
@@ -161,7 +161,7 @@ def test_streams_end_when_the_hub_stops_and_free_their_watchers() -> None:
     assert caught.group_contains(ServerStopped)
 
 
-def test_catching_up_takes_no_turns_of_the_servers_own_reads(
+def test_catching_up_is_scheduled_as_a_separate_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(world: World) -> None:

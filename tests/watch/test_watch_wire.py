@@ -1,4 +1,4 @@
-"""Where responses are split: exactly where etcd splits them."""
+"""Watch responses are fragmented exactly as etcd fragments them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HEADER = rpc.ResponseHeader(cluster_id=1 << 63, member_id=77, revision=5, raft_t
 
 
 def split(events: list[kv_pb2.Event], most_bytes: int) -> list[rpc.WatchResponse]:
-    """Split by etcd's rule, with whole messages, whose sizes protobuf itself tells."""
+    """Fragment by etcd's rule, using protobuf's own message sizes."""
     whole = rpc.WatchResponse(header=HEADER, watch_id=9, events=events)
     if whole.ByteSize() < most_bytes or len(events) < 2:
         return [whole]
@@ -35,7 +35,7 @@ def split(events: list[kv_pb2.Event], most_bytes: int) -> list[rpc.WatchResponse
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_fragments_are_etcds_to_the_byte(seed: int) -> None:
+def test_fragments_match_those_of_etcd_byte_for_byte(seed: int) -> None:
     rng = random.Random(seed)
     most_bytes = rng.randrange(60, 600)
     events = [
@@ -49,7 +49,7 @@ def test_fragments_are_etcds_to_the_byte(seed: int) -> None:
 
 
 @pytest.mark.parametrize("spare", [0, 1])
-def test_a_response_of_just_the_limit_is_split(spare: int) -> None:
+def test_a_response_of_exactly_the_limit_is_split(spare: int) -> None:
     prefix = rpc.WatchResponse(header=HEADER).SerializeToString()
     events = [rpc.WatchResponse(events=[kv_pb2.Event()]).SerializeToString()] * 2
     size = len(prefix) + sum(map(len, events))
