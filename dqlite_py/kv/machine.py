@@ -201,7 +201,7 @@ class EtcdStateMachine:
         return guard()
 
     def save_counters(self) -> WriterStateMark:
-        """Return a copy of the writer's counters, which ``restore`` can roll back to."""
+        """Return a copy of the writer's counters for ``restore_counters``."""
         keys = self._keys
         return (
             keys.revision,

@@ -18,7 +18,7 @@ MUTANTS: Final = (
         slip="no earlier key remains, so the contender seems to be first (as in etcd 3.4)",
         breaks="a lock is granted only to a contender whose key still exists",
         chosen_from="design",
-        likely=("test_a_key_that_was_made_anew_is_not_deleted_by_who_gives_the_old_one_up",),
+        likely=("test_cancelling_does_not_delete_a_recreated_key",),
     ),
     Mutant(
         name="contender-waits-for-itself",
@@ -38,7 +38,7 @@ MUTANTS: Final = (
         slip="the key's name contains the lease, so it seems to be the caller's (as in etcd)",
         breaks="a cancelled contender deletes only the key that it created",
         chosen_from="design",
-        likely=("test_a_key_that_was_made_anew_is_not_deleted_by_who_gives_the_old_one_up",),
+        likely=("test_cancelling_does_not_delete_a_recreated_key",),
     ),
     Mutant(
         name="waiter-leaves-for-all-of-its-lease",
@@ -51,7 +51,7 @@ MUTANTS: Final = (
         slip="other calls that share the key are overlooked",
         breaks="a cancelled call does not affect another call with the same lease",
         chosen_from="design",
-        likely=("test_a_second_call_of_the_same_lease_keeps_the_key_that_the_first_gives_up",),
+        likely=("test_cancelling_keeps_the_key_if_another_call_has_the_same_lease",),
     ),
     Mutant(
         name="cancelled-waiter-stays-in-line",
@@ -61,7 +61,7 @@ MUTANTS: Final = (
         slip="CancelledError is not an Exception",
         breaks="a cancelled contender leaves the queue",
         chosen_from="code",
-        likely=("test_a_caller_who_gives_up_leaves_the_line_and_only_he",),
+        likely=("test_a_cancelled_caller_removes_only_its_own_key",),
     ),
     Mutant(
         name="stopping-server-drops-its-waiters",
@@ -71,7 +71,7 @@ MUTANTS: Final = (
         slip="every failed wait is treated as a cancellation",
         breaks="a client that fails over to another member keeps its place",
         chosen_from="code",
-        likely=("test_a_stopping_server_keeps_the_places_of_those_who_wait",),
+        likely=("test_a_stopping_server_keeps_the_keys_of_waiters",),
     ),
     Mutant(
         name="observer-compares-revisions-of-two-leaders",
@@ -81,7 +81,7 @@ MUTANTS: Final = (
         slip="a new leader's key is assumed to have a higher revision",
         breaks="an observer is notified of every new leader",
         chosen_from="code",
-        likely=("test_an_observer_is_told_of_each_value_and_of_each_leader_in_order",),
+        likely=("test_an_observer_gets_each_value_and_each_leader_in_order",),
     ),
     Mutant(
         name="stream-of-moving-revisions",
@@ -91,6 +91,6 @@ MUTANTS: Final = (
         slip="each chunk reads the latest revision",
         breaks="all chunks of a streamed range come from one revision",
         chosen_from="design",
-        likely=("test_writes_between_the_pieces_are_not_seen",),
+        likely=("test_writes_between_chunks_are_not_visible",),
     ),
 )
