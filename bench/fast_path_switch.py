@@ -24,7 +24,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.client import session
 from dqlite_py.http.h1 import Http1Protocol
 from dqlite_py.http.h2_protocol import H2Protocol
-from dqlite_py.kv import bulk_encoding, compactor, ranges, service, store, validation
+from dqlite_py.kv import bulk_encoding, compactor, service, validation
 from dqlite_py.kv.service import KvService
 from dqlite_py.pb import kv_pb2, rpc_pb2
 from dqlite_py.sql.inline_query import InlineQueryRunner
@@ -49,12 +49,6 @@ async def _decline_async(*_: object) -> None:
 
 async def _general_write(run: Any, *_: object) -> Any:
     return run
-
-
-def _general_range(request: Any, view: Any) -> Any:
-    response, rows = ranges._select_rows(request, view)
-    response.kvs.extend(map(store.to_key_value, rows))
-    return response
 
 
 def _encode_with_protobuf(
@@ -93,7 +87,6 @@ PATCHES = {
     "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
     "single-write": Patch(handler, handler.write_one, _general_write),
-    "single-key": Patch(ranges, ranges.execute_range, _general_range),
     "key-value-encoding": Patch(history, history.encode_key_value, _encode_with_protobuf),
 }
 

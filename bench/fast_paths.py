@@ -202,7 +202,6 @@ WORKLOADS = (
     Workload("query-cache", "driver: SELECT by key", _DRIVER_SELECT, 200, counts_client=True),
     Workload("merged-inserts", "driver: 1,000-row dump", _DRIVER_SCRIPT, 1, counts_client=True),
     Workload("point-reads", "etcd: Range of one key, 64 in flight", _CONCURRENT_GETS, 1000),
-    Workload("single-key", "etcd: Range of one key, 64 in flight", _CONCURRENT_GETS, 1000),
     Workload("bulk-range", "etcd: Range, a page of 500 keys", _LIST_PAGE, 10),
     Workload("bulk-hash", "etcd: HashKV of 10,000 keys", _HASH, 1),
     Workload("bulk-events", "etcd: watch of 10,000 past events", _WATCH, 1),

@@ -51,23 +51,6 @@ def execute_range(request: rpc_pb2.RangeRequest, view: RevisionView) -> rpc_pb2.
     ``count`` is the number of keys in the range before filters and the limit apply (etcd
     behaviour).
     """
-    if not (request.range_end or request.revision or request.count_only or request.keys_only) and (
-        not _is_filtered(request)
-    ):  # a plain read of one key, the common case; the general code takes twice as long
-        response = rpc_pb2.RangeResponse()
-        response.header.revision = view.revision
-        row = store.find_key(view.session, request.key, view.id_bound, with_value=True)
-        if row is not None:
-            response.count = 1
-            response.kvs.add(  # built in place, to avoid a copy
-                key=row.key,
-                create_revision=row.create_revision,
-                mod_revision=row.id >> store.MAIN_REVISION_SHIFT,
-                version=row.version,
-                lease=row.lease,
-                value=row.value or b"",
-            )
-        return response
     response, rows = _select_rows(request, view)
     response.kvs.extend(map(to_key_value, rows))
     return response

@@ -153,7 +153,6 @@ PROGRAMS: dict[Program, set[str]] = {
     etcd_program: {
         "grpc",
         "point-reads",
-        "single-key",
         "compare-and-put",
         "bulk-range",
         "bulk-hash",
