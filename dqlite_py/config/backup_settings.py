@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.config import parsing
-from dqlite_py.config.declaration import setting
+from dqlite_py.config.declaration import setting, switch_setting, text_setting
 from dqlite_py.errors import InvalidSetting
 
 RECOVERY_ONLY_FLAGS: Final = frozenset(
@@ -45,16 +45,12 @@ class SnapshotConfig:
         "0s",
         "Also delete scheduled snapshots older than this, except the newest; 0: no age limit.",
     )
-    directory: str = setting(
+    directory: str = text_setting(
         "snapshot-dir",
-        parsing.parse_text,
-        "",
         "Directory or s3://BUCKET/PREFIX for backups. [default: DATA_DIR-snapshots]",
     )
-    mirror: str = setting(
+    mirror: str = text_setting(
         "snapshot-mirror",
-        parsing.parse_text,
-        "",
         "A second directory or bucket that gets all backups.",
     )
     archive_interval_s: float = setting(
@@ -63,10 +59,8 @@ class SnapshotConfig:
         "0s",
         "Archive all changes at this interval, for point-in-time recovery; 0: do not archive.",
     )
-    recipients: str = setting(
+    recipients: str = text_setting(
         "snapshot-recipients",
-        parsing.parse_text,
-        "",
         "Encrypt backups to these age public keys, separated by commas, or to those in this file.",
     )
 
@@ -88,10 +82,8 @@ def _optional_cluster_id(name: str, value: Any) -> int | None:
 class RestoreConfig:
     """Settings that select which state of a backup is restored, and the key to decrypt it."""
 
-    until: str = setting(
+    until: str = text_setting(
         "restore-until",
-        parsing.parse_text,
-        "",
         "Restore the state at this time, such as '2026-06-01 14:02'; local without an offset.",
     )
     revision: int | None = setting(
@@ -103,10 +95,8 @@ class RestoreConfig:
         "",
         "Restore this cluster id, if the directory has backups of several clusters.",
     )
-    identity_file: str = setting(
+    identity_file: str = text_setting(
         "restore-identity",
-        parsing.parse_text,
-        "",
         "File with the age private key of an encrypted backup.",
     )
 
@@ -126,23 +116,17 @@ class RestoreConfig:
 class ResetConfig:
     """Settings that turn a stopped member into a new cluster, with its own data or a backup's."""
 
-    reset_and_exit: bool = setting(
+    reset_and_exit: bool = switch_setting(
         "cluster-reset",
-        parsing.parse_bool,
-        False,
         "After the loss of a majority: make a cluster of this member alone, say what was found, "
         "and exit.",
     )
-    reset_and_serve: bool = setting(
+    reset_and_serve: bool = switch_setting(
         "force-new-cluster",
-        parsing.parse_bool,
-        False,
         "The same as --cluster-reset, and go on serving.",
     )
-    restore_path: str = setting(
+    restore_path: str = text_setting(
         "cluster-reset-restore-path",
-        parsing.parse_text,
-        "",
         "With --cluster-reset: roll back to this snapshot, backup directory or bucket.",
     )
     ignored_members: tuple[str, ...] = setting(

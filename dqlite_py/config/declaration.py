@@ -46,3 +46,13 @@ def setting(
     return field(
         default=parse(name, default), repr=not declared.is_secret, metadata={"setting": declared}
     )
+
+
+def text_setting(name: str, summary: str, **more: Any) -> Any:
+    """Declare a setting whose value is any text, and empty by default."""
+    return setting(name, parsing.parse_text, "", summary, **more)
+
+
+def switch_setting(name: str, summary: str) -> Any:
+    """Declare a boolean setting that is off by default."""
+    return setting(name, parsing.parse_bool, False, summary)
