@@ -15,7 +15,6 @@ from dqlite_py.api.routes import (
     CallContext,
     Route,
     SendResponse,
-    always_on_learner,
     make_route,
     send_with_timeout,
 )
@@ -46,9 +45,7 @@ class AdminHandlers:
     def routes(self) -> list[Route]:
         """Return the routes of the service. Each works on a learner and without a quorum."""
         return [
-            make_route(
-                f"/dqlite.v1.Admin/{name}", handler, access, allowed_on_learner=always_on_learner
-            )
+            make_route(f"/dqlite.v1.Admin/{name}", handler, access, allowed_on_learner=True)
             for name, handler, access in (
                 ("Describe", self._describe, Access.USER_LOCAL),
                 ("Overview", self._overview, Access.USER_LOCAL),

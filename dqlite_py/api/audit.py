@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.api.routes import Access, CallContext, MethodKind, Route, SendResponse
+from dqlite_py.api.routes import ROOT_LEVELS, CallContext, MethodKind, Route, SendResponse
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import InvalidAuthToken, PermissionDenied, UserEmpty, UserNotFound
 from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
@@ -144,10 +144,8 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEvent | None]] = {
     # Routine maintenance and checks, which return no stored data. Only denials are logged.
     **dict.fromkeys(("KV/Compact", "Maintenance/Hash", "Maintenance/HashKV", "Admin/Check")),
 }
-LOAD_EVENT: Final = AuditEvent(
-    "database.load"
-)  # /db/load and /boot, each of which makes several calls
-_ROOT_ONLY: Final = frozenset({Access.ROOT, Access.ROOT_LOCAL, Access.ROOT_GATE_ONLY})
+# For /db/load and /boot, each of which makes several calls.
+LOAD_EVENT: Final = AuditEvent("database.load")
 
 
 class AuditTrail:
@@ -253,7 +251,7 @@ def audit_event_for(route: Route) -> AuditEvent | None:
     """Return the audit event of a route, or None if only the route's denials are logged."""
     method = _method(route.path)
     fallback = AuditEvent("admin", lambda _request: {"method": method})
-    return AUDIT_EVENTS.get(method, fallback if route.access in _ROOT_ONLY else None)
+    return AUDIT_EVENTS.get(method, fallback if route.access in ROOT_LEVELS else None)
 
 
 def needs_audit_trail(route: Route) -> bool:

@@ -7,9 +7,10 @@ from urllib.parse import urlsplit
 
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, make_route
+from dqlite_py.cluster.join_protocol import member_to_pb
 from dqlite_py.errors import MemberBadUrls, MemberNotFound
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.replica.contract import Member, ReplicaPort
+from dqlite_py.replica.contract import ReplicaPort
 
 
 class _ClusterHandlers:
@@ -35,7 +36,7 @@ class _ClusterHandlers:
         # Report the member as it is listed: a member added as a voter starts as a learner.
         member = next((one for one in members if one.id == added.id), added)
         response = rpc.MemberAddResponse(
-            member=member_to_message(member), members=[member_to_message(one) for one in members]
+            member=member_to_pb(member), members=[member_to_pb(one) for one in members]
         )
         return self._headers.fill(response)
 
@@ -65,7 +66,7 @@ class _ClusterHandlers:
         return self._headers.fill(rpc.MemberPromoteResponse(members=self._members()))
 
     def _members(self) -> list[rpc.Member]:
-        return [member_to_message(member) for member in self._replica.members()]
+        return [member_to_pb(member) for member in self._replica.members()]
 
 
 def routes(replica: ReplicaPort, headers: HeaderFiller) -> list[Route]:
@@ -83,18 +84,6 @@ def routes(replica: ReplicaPort, headers: HeaderFiller) -> list[Route]:
         make_route(path + "MemberUpdate", handlers.member_update, Access.ROOT_GATE_ONLY),
         make_route(path + "MemberPromote", handlers.member_promote, Access.ROOT_GATE_ONLY),
     ]
-
-
-def member_to_message(member: Member) -> rpc.Member:
-    """Convert a member record to etcd's Member message."""
-    return rpc.Member(
-        ID=member.id,
-        name=member.name,
-        peerURLs=member.peer_urls,
-        clientURLs=member.client_urls,
-        isLearner=member.is_learner,
-        isWitness=member.is_witness,
-    )
 
 
 def validate_peer_urls(urls: Iterable[str]) -> None:

@@ -35,7 +35,6 @@ REQUIRE_LEADER_KEY = "hasleader"
 # original text for all errors here, because they have passed through its in-process client.
 PRESERVED_CODES = frozenset((Code.UNAVAILABLE, Code.INTERNAL))
 
-AUTHORIZED_BY_INNER_CALLS = Access.PUBLIC
 
 RouteTable = Mapping[str, Route]
 Handler = Callable[[KeyspaceClient, Any], Awaitable[Any]]
@@ -46,29 +45,9 @@ def routes(route_table: RouteTable) -> list[Route]:
 
     Errors of those inner calls get the code UNKNOWN, unless it is UNAVAILABLE or INTERNAL.
     """
-    line = LockWaitQueue()
-    return [
-        *_lock_routes(route_table, LockService(line)),
-        *_election_routes(route_table, ElectionService(line)),
-    ]
+    wait_queue = LockWaitQueue()
+    locks, elections = LockService(wait_queue), ElectionService(wait_queue)
 
-
-def _lock_routes(route_table: RouteTable, locks: LockService) -> list[Route]:
-    return [
-        make_route(
-            LOCK_PATH_PREFIX + "Lock",
-            _make_handler(route_table, locks.lock),
-            AUTHORIZED_BY_INNER_CALLS,
-        ),
-        make_route(
-            LOCK_PATH_PREFIX + "Unlock",
-            _make_handler(route_table, locks.unlock),
-            AUTHORIZED_BY_INNER_CALLS,
-        ),
-    ]
-
-
-def _election_routes(route_table: RouteTable, elections: ElectionService) -> list[Route]:
     async def observe(
         request: election.LeaderRequest, send: SendResponse, caller: CallContext
     ) -> None:
@@ -77,23 +56,17 @@ def _election_routes(route_table: RouteTable, elections: ElectionService) -> lis
         except DqliteError as error:
             raise _to_client_error(error) from error
 
-    named: list[tuple[str, Any, Any, Handler]] = [
-        ("Campaign", election.CampaignRequest, election.CampaignResponse, elections.campaign),
-        ("Proclaim", election.ProclaimRequest, election.ProclaimResponse, elections.proclaim),
-        ("Leader", election.LeaderRequest, election.LeaderResponse, elections.leader),
-        ("Resign", election.ResignRequest, election.ResignResponse, elections.resign),
-    ]
-    return [
-        *(
-            make_route(
-                ELECTION_PATH_PREFIX + name,
-                _make_handler(route_table, handler),
-                AUTHORIZED_BY_INNER_CALLS,
-            )
-            for name, request, response, handler in named
-        ),
-        make_route(ELECTION_PATH_PREFIX + "Observe", observe, AUTHORIZED_BY_INNER_CALLS),
-    ]
+    handlers: dict[str, Callable[..., Awaitable[Any]]] = {
+        LOCK_PATH_PREFIX + "Lock": _make_handler(route_table, locks.lock),
+        LOCK_PATH_PREFIX + "Unlock": _make_handler(route_table, locks.unlock),
+        ELECTION_PATH_PREFIX + "Campaign": _make_handler(route_table, elections.campaign),
+        ELECTION_PATH_PREFIX + "Proclaim": _make_handler(route_table, elections.proclaim),
+        ELECTION_PATH_PREFIX + "Leader": _make_handler(route_table, elections.leader),
+        ELECTION_PATH_PREFIX + "Resign": _make_handler(route_table, elections.resign),
+        ELECTION_PATH_PREFIX + "Observe": observe,
+    }
+    # The inner calls are authorized, so the gate need not check these.
+    return [make_route(path, handler, Access.PUBLIC) for path, handler in handlers.items()]
 
 
 def _make_handler(

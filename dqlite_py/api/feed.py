@@ -13,9 +13,8 @@ from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.feed import HEARTBEAT_INTERVAL_S, ChangeFeeds, FeedEvent, FeedReader, NotKept
 
-LEADER_CHECK_INTERVAL_S: Final = (
-    2.0  # how often an idle feed checks that its member still has a leader
-)
+# How often an idle feed checks that its member still has a leader.
+LEADER_CHECK_INTERVAL_S: Final = 2.0
 
 
 class ChangesHandler:
@@ -31,38 +30,38 @@ class ChangesHandler:
         """Stream changes until the client disconnects.
 
         Raises NoLeader or RequestTimeout when this member cannot confirm that it is current, and
-        NotRead when the client has not read for a minute. See ``Follower.read`` for the refusals.
+        NotRead when the client has not read for a minute. See ``FeedReader.read`` for the refusals.
         """
-        follower = self._feeds.open_reader(request.database, request.tables, request.since)
+        reader = self._feeds.open_reader(request.database, request.tables, request.since)
         try:
             while True:
                 # Before authentication, because a lagging member may not know the user yet.
-                await follower.catch_up()
-                await self._stream_interval(follower, send, call)
+                await reader.catch_up()
+                await self._stream_interval(reader, send, call)
         except NotKept as error:
             code, text = grpc_status_of(error)
             raise GrpcError(code, f"{text}, then follow from {error.position}") from None
         finally:
-            follower.close()
+            reader.close()
 
     async def _stream_interval(
-        self, follower: FeedReader, send: SendResponse, call: CallContext
+        self, reader: FeedReader, send: SendResponse, call: CallContext
     ) -> None:
-        """Send changes for ``SILENT_S``, or until this member loses its leader.
+        """Send changes for ``HEARTBEAT_INTERVAL_S``, or until this member loses its leader.
 
         The member has just caught up, so only the first read may result in a heartbeat.
         """
         replica, now_s = self._feeds.replica, asyncio.get_running_loop().time
         end_s = now_s() + HEARTBEAT_INTERVAL_S
-        events = await self._as_caller(call, follower.read) or [follower.heartbeat()]
+        events = await self._as_caller(call, reader.read) or [reader.heartbeat()]
         while True:
             for event in events:
                 await send_with_timeout(send, _response(event))
             left_s = end_s - now_s()
             if left_s <= 0 or not replica.leader_id:
                 return
-            if events or await follower.wait_for_change(min(left_s, LEADER_CHECK_INTERVAL_S)):
-                events = await self._as_caller(call, follower.read)
+            if events or await reader.wait_for_change(min(left_s, LEADER_CHECK_INTERVAL_S)):
+                events = await self._as_caller(call, reader.read)
 
 
 def _response(event: FeedEvent) -> pb.ChangesResponse:

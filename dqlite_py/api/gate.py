@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 from dqlite_py.api.audit import CURRENT_TRAIL, AuditTrail, needs_audit_trail, with_audit
 from dqlite_py.api.routes import (
+    ROOT_LEVELS,
     Access,
     CallContext,
     FastPathHandler,
@@ -42,7 +43,6 @@ UNKNOWN_API_VERSION = "unknown"  # etcd's label for a client that sends no versi
 MAX_COUNTED_API_VERSIONS = 32
 MAX_LEADERLESS_CHECKS = 3  # consecutive election timeouts without a leader that end a stream
 MAX_AUTH_ATTEMPTS = 10  # per call, while users and roles keep changing
-_ROOT_LEVELS = frozenset({Access.ROOT, Access.ROOT_LOCAL, Access.ROOT_GATE_ONLY})
 _USER_LEVELS = frozenset({Access.ANY_USER, Access.USER_LOCAL})
 _LOCAL_LEVELS = frozenset({Access.ROOT_LOCAL, Access.USER_LOCAL})
 
@@ -277,7 +277,7 @@ class AccessGate:
             and not (await auth.linearizable_state()).enabled
         ):
             return call  # authentication was disabled, and this member had lagged
-        if access in _ROOT_LEVELS:
+        if access in ROOT_LEVELS:
             # Use the latest state, so that a role revoked before this call no longer grants access.
             state = await (
                 auth.cache.committed_state()
@@ -347,7 +347,7 @@ class _LeaderMonitor:
 
 def _requirement(access: Access, request: object) -> PermissionCheck:
     """Return the permission that a stream needs for as long as it runs."""
-    if access in _ROOT_LEVELS:
+    if access in ROOT_LEVELS:
         return AuthState.require_root
     if isinstance(request, RangeRequest):
         return lambda state, caller: state.require_read(caller, request.key, request.range_end)

@@ -18,6 +18,7 @@ from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.json_messages import JsonObjectSplitter, decode_utf8, from_json, to_json
 from dqlite_py.api.routes import CallContext, MethodKind, Route, as_message_list
 from dqlite_py.api.web import JSON_CONTENT_TYPE, Headers
+from dqlite_py.auth.service import GATEWAY_METADATA_KEY
 from dqlite_py.errors import MalformedJson
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.grpc import timeout
@@ -128,9 +129,7 @@ JSON_SIZE_FACTOR = 2
 # this size or more are converted in a worker thread, so that other requests do not wait.
 OFFLOAD_THRESHOLD_BYTES = 64 * 1024
 METADATA_PREFIX = "grpc-metadata-"
-# As in etcd, marks a call as coming from the gateway, so that no client certificate is used for
-# login.
-GATEWAY_METADATA_KEY = "grpcgateway-accept"
+
 
 OK_HEADERS = [
     ("content-type", JSON_CONTENT_TYPE),
@@ -240,7 +239,7 @@ class JsonGateway:
             await self._dispatcher.run(
                 route, call, message, responder.make_sender(route, self._dispatcher.messages_sent)
             )
-            await responder.end()
+            await responder.start_stream()  # in case it had no message
 
     async def _call_bidi(
         self, route: Route, call: CallContext, request: WebRequest, responder: _GatewayResponder
@@ -257,7 +256,7 @@ class JsonGateway:
             )
         except MalformedJson as error:
             raise GrpcError(Code.INVALID_ARGUMENT, error.reason) from None
-        await responder.end()
+        await responder.start_stream()  # in case it had no message
 
 
 class _Offloader:
@@ -390,10 +389,11 @@ class _GatewayResponder:
 
         return send_line
 
-    async def end(self) -> None:
-        """Finish a stream, sending the headers if it had no message."""
+    async def start_stream(self) -> None:
+        """Send the headers of a stream, unless they have been sent."""
         if not self._has_started:
-            await self._begin()
+            self._has_started = True
+            await self._response.start(200, OK_HEADERS)
 
     async def send_error(self, code: Code, text: str, headers: Headers | None = None) -> None:
         """Send an error as the whole response or, if a stream has started, as its last line."""
@@ -422,13 +422,8 @@ class _GatewayResponder:
         return await self._offloader.run(size_bytes, _to_json, route, message)
 
     async def _line(self, text: str) -> None:
-        if not self._has_started:
-            await self._begin()
+        await self.start_stream()
         await self._response.write(text.encode())
-
-    async def _begin(self) -> None:
-        self._has_started = True
-        await self._response.start(200, OK_HEADERS)
 
 
 def _to_json(route: Route, message: Any) -> str:
@@ -445,6 +440,7 @@ def _call_from_headers(request: WebRequest) -> CallContext:
     Raises Refused for an invalid timeout.
     """
     headers = request.headers
+    # As in etcd, this key marks a gateway call, so that no client certificate is used for login.
     metadata: dict[str, str | bytes] = {GATEWAY_METADATA_KEY: headers.get("accept", "*/*")}
     for name, value in headers.items():
         if name.startswith(METADATA_PREFIX) and not name.endswith("-bin"):
@@ -452,15 +448,8 @@ def _call_from_headers(request: WebRequest) -> CallContext:
     if "authorization" in headers:
         metadata["authorization"] = headers["authorization"]
     text = headers.get("grpc-timeout")
-    return CallContext(
-        metadata,
-        None if text is None else _parse_timeout_s(text),
-        client_address=request.client_address,
-    )
-
-
-def _parse_timeout_s(text: str) -> float:
     try:
-        return timeout.parse_timeout(text.encode())
+        timeout_s = None if text is None else timeout.parse_timeout(text.encode())
     except GrpcError:
         raise GrpcError(Code.INVALID_ARGUMENT, f"invalid grpc-timeout: {text}") from None
+    return CallContext(metadata, timeout_s, client_address=request.client_address)

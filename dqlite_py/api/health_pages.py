@@ -8,14 +8,15 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 from dqlite_py.api.error_codes import grpc_status_of
-from dqlite_py.api.maintenance import CommittedState
 from dqlite_py.api.web import JSON_CONTENT_TYPE, PageHandler, PageResponse, QueryParams, error_page
 from dqlite_py.config.parsing import parse_duration_s
 from dqlite_py.errors import DqliteError
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.metrics import registry
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import ReplicaPort
 from dqlite_py.version import CLUSTER_VERSION, SERVER_VERSION, STORAGE_VERSION
@@ -34,9 +35,8 @@ class HealthCheckStats:
 
     def __init__(self) -> None:
         self.last_result: dict[tuple[str, ...], int] = {}  # 1 if healthy, else 0
-        self.total_by_result: Counter[tuple[str, ...]] = (
-            Counter()
-        )  # the key ends with "success" or "error"
+        # The key ends with "success" or "error".
+        self.total_by_result: Counter[tuple[str, ...]] = Counter()
 
     def record(self, kind: str, name: str, problem: str) -> None:
         """Record the result of one health check; ``problem`` is empty if the check passed."""
@@ -53,16 +53,13 @@ class HealthPages:
     def __init__(
         self,
         replica: ReplicaPort,
-        committed: CommittedState,
+        committed: EtcdStateMachine,
         exposition: Callable[[], Awaitable[bytes]],
-        *,
-        metrics_type: str,
         authority: Callable[[], bytes] = bytes,
     ) -> None:
         self._replica = replica
         self._committed = committed
         self._exposition = exposition
-        self._metrics_type = metrics_type
         self._ca_bundle = authority
         self.healthy_count = 0  # successful responses of /health since the start
         self.unhealthy_count = 0
@@ -126,10 +123,9 @@ class HealthPages:
         return PageResponse(bundle, 200, PEM_CONTENT_TYPE)
 
     async def _metrics(self, _query: QueryParams) -> PageResponse:
-        return PageResponse(await self._exposition(), 200, self._metrics_type)
+        return PageResponse(await self._exposition(), 200, registry.CONTENT_TYPE)
 
-    def _alarm(self, excluded: object) -> str:
-        assert isinstance(excluded, list | tuple)
+    def _alarm(self, excluded: Sequence[str]) -> str:
         for _member, alarm in sorted(self._committed.alarms):
             name = rpc.AlarmType.Name(rpc.AlarmType.ValueType(alarm))
             if name not in excluded:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dqlite_py.api.routes import Access, Route, always_on_learner, make_route
+from dqlite_py.api.routes import Access, Route, make_route
 from dqlite_py.cluster.admission import JoinService
 
 JOIN_PATH_PREFIX = "/dqlite.v1.Join/"
@@ -10,17 +10,18 @@ JOIN_PATH_PREFIX = "/dqlite.v1.Join/"
 
 def join_routes(service: JoinService) -> list[Route]:
     """Return the Join routes. A learner serves them too, because the leader makes the decision."""
+    # No login is needed: a joiner proves that it knows the cluster token instead.
     return [
         make_route(
             JOIN_PATH_PREFIX + "Challenge",
             service.challenge,
-            Access.PUBLIC,  # a joiner proves that it knows the cluster token instead
-            allowed_on_learner=always_on_learner,
+            Access.PUBLIC,
+            allowed_on_learner=True,
         ),
         make_route(
             JOIN_PATH_PREFIX + "Redeem",
             service.redeem,
             Access.PUBLIC,
-            allowed_on_learner=always_on_learner,
+            allowed_on_learner=True,
         ),
     ]

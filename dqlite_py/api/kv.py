@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Protocol
+from collections.abc import Awaitable
 
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
-from dqlite_py.auth.state import ANONYMOUS_CALLER, Caller
+from dqlite_py.auth.state import ANONYMOUS_CALLER
 from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
 from dqlite_py.kv.range_encoding import EncodedRangeResponse
+from dqlite_py.kv.service import KvService
 from dqlite_py.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
 
@@ -18,52 +18,7 @@ RangeResult = rpc.RangeResponse | ChunkedMessage | LazyMessage
 MAX_FAST_PATH_RESPONSE_BYTES = 16_000
 
 
-class KeyValueService(Protocol):
-    """The key-value operations behind the KV routes.
-
-    Each method checks the permissions of ``caller``, and sets only the revision in the response
-    header.
-    """
-
-    def range(
-        self, request: rpc.RangeRequest, caller: Caller | None
-    ) -> Awaitable[rpc.RangeResponse]:
-        """Read a range of keys."""
-
-    async def range_encoded(
-        self, request: rpc.RangeRequest, caller: Caller | None, *, allow_lazy: bool
-    ) -> rpc.RangeResponse | EncodedRangeResponse:
-        """Read a range of keys.
-
-        A large result is returned encoded, and in chunks if the caller accepts streaming.
-        """
-
-    async def range_stream(
-        self,
-        request: rpc.RangeRequest,
-        caller: Caller | None,
-        send: Callable[[EncodedRangeResponse], Awaitable[None]],
-    ) -> None:
-        """Read a range of keys, passing the result to a callback in chunks."""
-
-    def put(self, request: rpc.PutRequest, caller: Caller | None) -> Awaitable[rpc.PutResponse]:
-        """Set one key."""
-
-    def delete_range(
-        self, request: rpc.DeleteRangeRequest, caller: Caller | None
-    ) -> Awaitable[rpc.DeleteRangeResponse]:
-        """Delete a range of keys."""
-
-    def txn(self, request: rpc.TxnRequest, caller: Caller | None) -> Awaitable[rpc.TxnResponse]:
-        """Evaluate the comparisons, then atomically run the success or the failure operations."""
-
-    async def compact(
-        self, request: rpc.CompactionRequest, caller: Caller | None
-    ) -> rpc.CompactionResponse:
-        """Discard the history before a revision."""
-
-
-def routes(service: KeyValueService, headers: HeaderFiller) -> list[Route]:
+def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
     """Return the routes of the KV service. The handlers raise the errors of ``service``."""
 
     def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
@@ -91,8 +46,8 @@ def routes(service: KeyValueService, headers: HeaderFiller) -> list[Route]:
     ]
 
 
-def _range(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
-    async def interval(request: rpc.RangeRequest, call: CallContext) -> RangeResult:
+def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
+    async def read_range(request: rpc.RangeRequest, call: CallContext) -> RangeResult:
         result = await service.range_encoded(
             request, call.caller, allow_lazy=call.accepts_lazy_message
         )
@@ -101,7 +56,7 @@ def _range(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
 
     def range_(request: rpc.RangeRequest, call: CallContext) -> Awaitable[RangeResult]:
         if request.range_end:
-            return interval(request, call)
+            return read_range(request, call)
         return headers.fill_when_done(service.range(request, call.caller))
 
     def read_single_key(
@@ -127,7 +82,7 @@ def _range(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
     )
 
 
-def _range_stream(path: str, service: KeyValueService, headers: HeaderFiller) -> Route:
+def _range_stream(path: str, service: KvService, headers: HeaderFiller) -> Route:
     async def range_stream(
         request: rpc.RangeRequest, send: SendResponse, call: CallContext
     ) -> None:

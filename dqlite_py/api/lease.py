@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
+from dqlite_py.api.routes import Access, CallContext, Route, RunAsCaller, SendResponse, make_route
 from dqlite_py.auth.state import Caller
 from dqlite_py.errors import DqliteError
+from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2 as rpc
 
 # Per stream; about as many requests as HTTP/2 flow control lets a client send ahead.
@@ -18,48 +19,6 @@ MAX_RENEWALS_IN_FLIGHT = 4096
 MAX_AUTHORIZED_RENEWALS_IN_FLIGHT = 256  # the lower limit while authentication is on
 MAX_RESPONSES_PER_BATCH = 256
 RenewalResult = rpc.LeaseKeepAliveResponse | DqliteError
-
-
-class LeaseBackend(Protocol):
-    """The lease operations behind the Lease routes.
-
-    Each method checks the permissions of ``caller``, and sets only the revision in the response
-    header.
-    """
-
-    async def grant(
-        self, request: rpc.LeaseGrantRequest, caller: Caller | None
-    ) -> rpc.LeaseGrantResponse:
-        """Create a lease."""
-
-    async def revoke(
-        self, request: rpc.LeaseRevokeRequest, caller: Caller | None
-    ) -> rpc.LeaseRevokeResponse:
-        """Revoke a lease and delete its keys."""
-
-    async def keep_alive(
-        self, request: rpc.LeaseKeepAliveRequest, caller: Caller | None
-    ) -> rpc.LeaseKeepAliveResponse:
-        """Renew a lease. A TTL of 0 in the response means that the lease no longer exists."""
-
-    def start_renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
-        """Start a renewal with no permission check; return the revision and a future TTL.
-
-        The future is shared and must not be cancelled. Returns None while authentication is on.
-        """
-
-    async def time_to_live(
-        self, request: rpc.LeaseTimeToLiveRequest, caller: Caller | None
-    ) -> rpc.LeaseTimeToLiveResponse:
-        """Return a lease's remaining time.
-
-        A TTL of -1 in the response means that the lease does not exist.
-        """
-
-    async def leases(
-        self, request: rpc.LeaseLeasesRequest, caller: Caller | None
-    ) -> rpc.LeaseLeasesResponse:
-        """List the leases in this member's applied state."""
 
 
 class _PendingRenewal(NamedTuple):
@@ -99,10 +58,6 @@ async def _completed_batches(
         yield ready
 
 
-# Authenticates a call and runs a function with its caller; see ``AccessGate.run_as_caller``.
-AsCaller = Callable[[CallContext, Callable[[Caller | None], Awaitable[Any]]], Awaitable[Any]]
-
-
 def run_without_auth(
     _call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]
 ) -> Awaitable[Any]:
@@ -113,21 +68,13 @@ def run_without_auth(
     return work(None)
 
 
-class _LeaseHandlers:
-    def __init__(self, service: LeaseBackend, headers: HeaderFiller, as_caller: AsCaller) -> None:
+class _KeepAliveHandler:
+    def __init__(
+        self, service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller
+    ) -> None:
         self._service = service
         self._headers = headers
         self._as_caller = as_caller
-
-    async def grant(
-        self, request: rpc.LeaseGrantRequest, call: CallContext
-    ) -> rpc.LeaseGrantResponse:
-        return self._headers.fill(await self._service.grant(request, call.caller))
-
-    async def revoke(
-        self, request: rpc.LeaseRevokeRequest, call: CallContext
-    ) -> rpc.LeaseRevokeResponse:
-        return self._headers.fill(await self._service.revoke(request, call.caller))
 
     async def keep_alive(
         self,
@@ -184,34 +131,27 @@ class _LeaseHandlers:
             if responses:
                 await send(responses)
 
-    async def time_to_live(
-        self, request: rpc.LeaseTimeToLiveRequest, call: CallContext
-    ) -> rpc.LeaseTimeToLiveResponse:
-        return self._headers.fill(await self._service.time_to_live(request, call.caller))
-
-    async def leases(
-        self, request: rpc.LeaseLeasesRequest, call: CallContext
-    ) -> rpc.LeaseLeasesResponse:
-        return self._headers.fill(await self._service.leases(request, call.caller))
-
 
 def routes(
-    service: LeaseBackend, headers: HeaderFiller, as_caller: AsCaller = run_without_auth
+    service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller = run_without_auth
 ) -> list[Route]:
     """Return the routes of the Lease service. The handlers raise the errors of ``service``.
 
     ``as_caller`` authenticates each renewal separately, because a stream may outlive its token.
     """
-    handlers = _LeaseHandlers(service, headers, as_caller)
+    keep_alive = _KeepAliveHandler(service, headers, as_caller).keep_alive
+
+    def unary(operation: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        return lambda request, call: headers.fill_when_done(operation(request, call.caller))
+
     path = "/etcdserverpb.Lease/"
     return [
-        make_route(path + "LeaseGrant", handlers.grant, Access.SERVICE_AUTHORIZES),
-        make_route(path + "LeaseRevoke", handlers.revoke, Access.SERVICE_AUTHORIZES),
+        make_route(path + "LeaseGrant", unary(service.grant), Access.SERVICE_AUTHORIZES),
+        make_route(path + "LeaseRevoke", unary(service.revoke), Access.SERVICE_AUTHORIZES),
+        # Each renewal is authorized separately.
+        make_route(path + "LeaseKeepAlive", keep_alive, Access.PUBLIC),
         make_route(
-            path + "LeaseKeepAlive",
-            handlers.keep_alive,
-            Access.PUBLIC,  # each renewal is authorized separately
+            path + "LeaseTimeToLive", unary(service.time_to_live), Access.SERVICE_AUTHORIZES
         ),
-        make_route(path + "LeaseTimeToLive", handlers.time_to_live, Access.SERVICE_AUTHORIZES),
-        make_route(path + "LeaseLeases", handlers.leases, Access.SERVICE_AUTHORIZES),
+        make_route(path + "LeaseLeases", unary(service.leases), Access.SERVICE_AUTHORIZES),
     ]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final, Protocol
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final
 
 from dqlite_py.api.error_codes import STATUS_BY_ERROR
 from dqlite_py.api.header import HeaderFiller
@@ -12,11 +14,10 @@ from dqlite_py.api.routes import (
     CallContext,
     Route,
     SendResponse,
-    always_on_learner,
     make_route,
     send_with_timeout,
 )
-from dqlite_py.auth.state import ANONYMOUS_CALLER, Caller
+from dqlite_py.auth.state import ANONYMOUS_CALLER
 from dqlite_py.errors import (
     BadLeaderTransferee,
     NoLeader,
@@ -24,44 +25,14 @@ from dqlite_py.errors import (
     RequestTimeout,
     TransferTimeout,
 )
+from dqlite_py.kv.machine import EtcdStateMachine
+from dqlite_py.kv.maintenance import KeyspaceMaintenance
+from dqlite_py.kv.service import KvService
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.replica import Replica
 from dqlite_py.version import SERVER_VERSION, STORAGE_VERSION
 
 SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
-
-
-class HashAndAlarmBackend(Protocol):
-    """The key-value store's hash and alarm operations.
-
-    They set only the revision in response headers.
-    """
-
-    async def hash_kv(self, request: rpc.HashKVRequest) -> rpc.HashKVResponse:
-        """Hash the key history up to a revision.
-
-        The result is comparable between members and with etcd.
-        """
-
-    async def alarm(self, request: rpc.AlarmRequest, caller: Caller | None) -> rpc.AlarmResponse:
-        """List, raise or clear alarms."""
-
-
-class MaintenanceBackend(Protocol):
-    """Maintenance operations on the whole database; they set only the revision in headers."""
-
-    @property
-    def downgrade_target(self) -> str:
-        """The version that the cluster is being downgraded to, or an empty string."""
-
-    async def hash_database(self) -> rpc.HashResponse:
-        """Hash all of this member's key-value data. The result is comparable between members."""
-
-    async def defragment(self) -> None:
-        """Return the database's free pages to the file system."""
-
-    async def downgrade(self, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
-        """Validate, enable or cancel a downgrade."""
 
 
 WITNESS_GAP_WARNING: Final = (
@@ -79,39 +50,44 @@ WARNINGS_BY_WITNESS_COVERAGE: Final = {
 }
 
 
-class CommittedState(Protocol):
-    """The committed state of the key-value store, as far as this member has applied it."""
+@dataclass(frozen=True, slots=True)
+class MaintenanceHandlers:
+    """The handlers of the Maintenance service on one member."""
 
-    @property
-    def revision(self) -> int:
-        """The store's revision."""
+    service: KvService
+    maintenance: KeyspaceMaintenance
+    committed: EtcdStateMachine
+    replica: Replica
+    headers: HeaderFiller
+    quota_bytes: int
 
-    @property
-    def alarms(self) -> Collection[tuple[int, int]]:
-        """The active alarms, as (member id, alarm type)."""
+    def routes(self) -> list[Route]:
+        """Return the routes of the Maintenance service. Status reports ``quota_bytes``.
 
+        MoveLeader raises NotLeader unless this member is the leader, and TransferTimeout if the
+        target does not take over in time.
+        """
+        path = "/etcdserverpb.Maintenance/"
+        return [
+            make_route(path + "Status", self._status, Access.ANY_USER, allowed_on_learner=True),
+            make_route(path + "HashKV", self._hash_kv, Access.ROOT_LOCAL),
+            make_route(path + "Alarm", self._alarm, _alarm_access),
+            make_route(path + "MoveLeader", self._move_leader, Access.ROOT),
+            make_route(
+                path + "Snapshot",
+                self._snapshot,
+                Access.ROOT_LOCAL,
+                allowed_on_learner=True,
+            ),
+            make_route(path + "Hash", self._hash, Access.ROOT_LOCAL),
+            make_route(path + "Defragment", self._defragment, Access.ROOT_LOCAL),
+            make_route(path + "Downgrade", self._downgrade, Access.ROOT_GATE_ONLY),
+        ]
 
-class _MaintenanceHandlers:
-    def __init__(
-        self,
-        service: HashAndAlarmBackend,
-        maintenance: MaintenanceBackend,
-        committed: CommittedState,
-        replica: Replica,
-        headers: HeaderFiller,
-        quota_bytes: int,
-    ) -> None:
-        self._service = service
-        self._maintenance = maintenance
-        self._committed = committed
-        self._replica = replica
-        self._headers = headers
-        self._quota_bytes = quota_bytes
-
-    async def status(self, _request: rpc.StatusRequest, _call: CallContext) -> rpc.StatusResponse:
-        status, target = self._replica.status(), self._maintenance.downgrade_target
+    async def _status(self, _request: rpc.StatusRequest, _call: CallContext) -> rpc.StatusResponse:
+        status, target = self.replica.status(), self.maintenance.downgrade_target
         response = rpc.StatusResponse(
-            header=rpc.ResponseHeader(revision=self._committed.revision),
+            header=rpc.ResponseHeader(revision=self.committed.revision),
             version=SERVER_VERSION,
             dbSize=status.db_size_bytes,
             dbSizeInUse=status.db_size_in_use_bytes,
@@ -120,25 +96,23 @@ class _MaintenanceHandlers:
             raftTerm=status.term,
             raftAppliedIndex=status.applied_index,
             errors=[
-                *_status_errors(status.leader_id, self._committed.alarms),
+                *_status_errors(status.leader_id, self.committed.alarms),
                 *WARNINGS_BY_WITNESS_COVERAGE[status.witness_covers_servers],
             ],
             isLearner=status.is_learner,
             storageVersion=STORAGE_VERSION,
-            dbSizeQuota=self._quota_bytes,
+            dbSizeQuota=self.quota_bytes,
             downgradeInfo=rpc.DowngradeInfo(enabled=bool(target), targetVersion=target),
         )
-        return self._headers.fill(response)
+        return self.headers.fill(response)
 
-    async def hash_kv(self, request: rpc.HashKVRequest, _call: CallContext) -> rpc.HashKVResponse:
-        return self._headers.fill(await self._service.hash_kv(request))
+    async def _hash_kv(self, request: rpc.HashKVRequest, _call: CallContext) -> rpc.HashKVResponse:
+        return self.headers.fill(await self.service.hash_kv(request))
 
-    async def alarm(self, request: rpc.AlarmRequest, call: CallContext) -> rpc.AlarmResponse:
-        return self._headers.fill(
-            await self._service.alarm(request, call.caller or ANONYMOUS_CALLER)
-        )
+    async def _alarm(self, request: rpc.AlarmRequest, call: CallContext) -> rpc.AlarmResponse:
+        return self.headers.fill(await self.service.alarm(request, call.caller or ANONYMOUS_CALLER))
 
-    async def move_leader(
+    async def _move_leader(
         self, request: rpc.MoveLeaderRequest, _call: CallContext
     ) -> rpc.MoveLeaderResponse:
         self._require_leader()
@@ -146,40 +120,39 @@ class _MaintenanceHandlers:
             raise BadLeaderTransferee
         try:
             # A deposed leader would accept itself as the target, and would not know new members.
-            await self._replica.read_barrier()
+            await self.replica.read_barrier()
             self._require_leader()
-            await self._replica.transfer_leadership(request.targetID)
+            await self.replica.transfer_leadership(request.targetID)
         except RequestTimeout:
             raise TransferTimeout from None
         return rpc.MoveLeaderResponse()  # without a header (etcd behaviour)
 
     def _require_leader(self) -> None:
-        if self._replica.leader_id != self._replica.member_id:
+        if self.replica.leader_id != self.replica.member_id:
             raise NotLeader
 
-    async def hash(self, _request: rpc.HashRequest, _call: CallContext) -> rpc.HashResponse:
-        return self._headers.fill(await self._maintenance.hash_database())
+    async def _hash(self, _request: rpc.HashRequest, _call: CallContext) -> rpc.HashResponse:
+        return self.headers.fill(await self.maintenance.hash_database())
 
-    async def defragment(
+    async def _defragment(
         self, _request: rpc.DefragmentRequest, _call: CallContext
     ) -> rpc.DefragmentResponse:
-        await self._maintenance.defragment()
+        await self.maintenance.defragment()
         return rpc.DefragmentResponse()  # without a header (etcd behaviour)
 
-    async def downgrade(
+    async def _downgrade(
         self, request: rpc.DowngradeRequest, _call: CallContext
     ) -> rpc.DowngradeResponse:
-        return self._headers.fill(await self._maintenance.downgrade(request))
+        return self.headers.fill(await self.maintenance.downgrade(request))
 
-    async def snapshot(
+    async def _snapshot(
         self, _request: rpc.SnapshotRequest, send: SendResponse, _call: CallContext
     ) -> None:
         """Stream the keyspace's database file in chunks, then its SHA-256 (as in etcd 3.6).
 
         Raises NotRead if the client reads no chunk for a minute.
         """
-        copy = await self._replica.copy_primary()
-        try:
+        with closing(await self.replica.copy_primary()) as copy:
             remaining = copy.size_bytes
             async for chunk in copy.chunks():
                 for at in range(0, len(chunk), SNAPSHOT_BLOB_BYTES):
@@ -187,47 +160,10 @@ class _MaintenanceHandlers:
                     remaining -= len(blob)
                     await send_with_timeout(send, _snapshot_chunk(remaining, blob))
             await send(_snapshot_chunk(0, copy.sha256))
-        finally:
-            copy.close()
 
 
 def _snapshot_chunk(remaining_bytes: int, blob: bytes) -> rpc.SnapshotResponse:
     return rpc.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=STORAGE_VERSION)
-
-
-def routes(
-    service: HashAndAlarmBackend,
-    maintenance: MaintenanceBackend,
-    committed: CommittedState,
-    replica: Replica,
-    headers: HeaderFiller,
-    *,
-    quota_bytes: int,
-) -> list[Route]:
-    """Return the routes of the Maintenance service. Status reports ``quota_bytes``.
-
-    MoveLeader raises NotLeader unless this member is the leader, and TransferTimeout if the target
-    does not take over in time.
-    """
-    handlers = _MaintenanceHandlers(service, maintenance, committed, replica, headers, quota_bytes)
-    path = "/etcdserverpb.Maintenance/"
-    return [
-        make_route(
-            path + "Status", handlers.status, Access.ANY_USER, allowed_on_learner=always_on_learner
-        ),
-        make_route(path + "HashKV", handlers.hash_kv, Access.ROOT_LOCAL),
-        make_route(path + "Alarm", handlers.alarm, _alarm_access),
-        make_route(path + "MoveLeader", handlers.move_leader, Access.ROOT),
-        make_route(
-            path + "Snapshot",
-            handlers.snapshot,
-            Access.ROOT_LOCAL,
-            allowed_on_learner=always_on_learner,
-        ),
-        make_route(path + "Hash", handlers.hash, Access.ROOT_LOCAL),
-        make_route(path + "Defragment", handlers.defragment, Access.ROOT_LOCAL),
-        make_route(path + "Downgrade", handlers.downgrade, Access.ROOT_GATE_ONLY),
-    ]
 
 
 def _status_errors(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[str]:

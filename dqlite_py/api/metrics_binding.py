@@ -28,7 +28,6 @@ from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.metrics.registry import MetricsRegistry, MetricValues
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.admin_pb2 import BackupDestination
-from dqlite_py.replica.contract import ReplicaStatus
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.stats import ReplicaStats
 from dqlite_py.system.tls.expiry import CRL, ExpiryMonitor
@@ -52,10 +51,8 @@ _WRITE_METHODS = {
 WRITE_PATHS = tuple(
     f"/etcdserverpb.{name}/{one}" for name, every in _WRITE_METHODS.items() for one in every
 )
-UNKNOWN_OUTCOME_CODES = (
-    Code.DEADLINE_EXCEEDED,
-    Code.UNAVAILABLE,
-)  # the write may or may not have committed
+# The write may or may not have committed.
+UNKNOWN_OUTCOME_CODES = (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)
 
 MetricGetters = dict[str, Callable[[], MetricValues]]
 
@@ -167,17 +164,12 @@ def _store(sources: MetricSources) -> MetricGetters:
     replica, machine = sources.replica, sources.machine
     compactions = CompactionMetrics(machine)
 
-    def of_status(choose: Callable[[ReplicaStatus], float]) -> Callable[[], float]:
-        return lambda: choose(replica.status())
-
     def ranges() -> float:
         return sources.dispatcher.finished_count((_RANGE,), (Code.OK,))
 
     return {
         "etcd_mvcc_db_total_size_in_bytes": lambda: replica.db_size_bytes,
-        "etcd_mvcc_db_total_size_in_use_in_bytes": of_status(
-            lambda status: status.db_size_in_use_bytes
-        ),
+        "etcd_mvcc_db_total_size_in_use_in_bytes": lambda: replica.status().db_size_in_use_bytes,
         "etcd_mvcc_db_open_read_transactions": lambda: replica.stats.reads_in_progress,
         "etcd_mvcc_put_total": lambda: machine.operation_counts.puts,
         "etcd_mvcc_delete_total": lambda: machine.operation_counts.deletes,
@@ -270,27 +262,18 @@ def _peers(replica: Replica) -> MetricGetters:
     ) -> Callable[[], MetricValues]:
         return lambda: {(*before, f"{peer:x}"): choose(peer) for peer in stats.peer_counters()}
 
+    def peer_counter(name: str, *before: str) -> Callable[[], MetricValues]:
+        return each(lambda peer: getattr(stats.peer_counters()[peer], name), *before)
+
     return {
         "etcd_network_known_peers": each(lambda _peer: 1, own),
         "etcd_network_active_peers": each(lambda peer: peer in stats.connected_peers(), own),
-        "etcd_network_disconnected_peers_total": each(
-            lambda peer: stats.peer_counters()[peer].disconnects, own
-        ),
-        "etcd_network_peer_sent_bytes_total": each(
-            lambda peer: stats.peer_counters()[peer].bytes_sent
-        ),
-        "etcd_network_peer_received_bytes_total": each(
-            lambda peer: stats.peer_counters()[peer].bytes_received
-        ),
-        "etcd_network_peer_sent_failures_total": each(
-            lambda peer: stats.peer_counters()[peer].send_failures
-        ),
-        "etcd_network_peer_received_failures_total": each(
-            lambda peer: stats.peer_counters()[peer].receive_failures
-        ),
-        "etcd_network_peer_round_trip_time_seconds": each(
-            lambda peer: stats.peer_counters()[peer].round_trip_s
-        ),
+        "etcd_network_disconnected_peers_total": peer_counter("disconnects", own),
+        "etcd_network_peer_sent_bytes_total": peer_counter("bytes_sent"),
+        "etcd_network_peer_received_bytes_total": peer_counter("bytes_received"),
+        "etcd_network_peer_sent_failures_total": peer_counter("send_failures"),
+        "etcd_network_peer_received_failures_total": peer_counter("receive_failures"),
+        "etcd_network_peer_round_trip_time_seconds": peer_counter("round_trip_s"),
     }
 
 

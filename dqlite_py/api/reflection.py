@@ -19,7 +19,6 @@ from dqlite_py.api.routes import (
     CallContext,
     Route,
     SendResponse,
-    always_on_learner,
     make_route,
 )
 from dqlite_py.http.grpc.service import Code
@@ -44,7 +43,7 @@ def routes(paths: Iterable[str]) -> list[Route]:
             METHOD_PATH_TEMPLATE.format(version),
             _handler(pb, services),
             Access.PUBLIC,
-            allowed_on_learner=always_on_learner,
+            allowed_on_learner=True,
         )
         for version, pb in PROTO_BY_VERSION.items()
     ]

@@ -35,7 +35,6 @@ __all__ = [
     "Route",
     "RunAsCaller",
     "SendResponse",
-    "always_on_learner",
     "as_message_list",
     "make_route",
     "routes_by_path",
@@ -48,9 +47,9 @@ STALL_TIMEOUT_S: Final = 60.0  # how long a client may leave a message of a stre
 class RunAsCaller(Protocol):
     """The signature of ``gate.AccessGate.run_as_caller``."""
 
-    async def __call__(
+    def __call__(
         self, call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /
-    ) -> Any:
+    ) -> Awaitable[Any]:
         """Run ``work`` as the authenticated caller; retry if users or roles changed meanwhile."""
 
 
@@ -69,13 +68,7 @@ class Access(Enum):
     ROOT_GATE_ONLY = "root, checked at the gate only"
 
 
-def _never(_request: Any) -> bool:
-    return False
-
-
-def always_on_learner(_request: Any) -> bool:
-    """Return True; as ``allowed_on_learner``, this lets a learner serve every request."""
-    return True
+ROOT_LEVELS: Final = frozenset({Access.ROOT, Access.ROOT_LOCAL, Access.ROOT_GATE_ONLY})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,12 +87,12 @@ def make_route(
     handler: Callable[..., Awaitable[Any]],
     access: Access | Callable[[Any], Access],
     *,
-    allowed_on_learner: Callable[[Any], bool] = _never,
+    allowed_on_learner: bool | Callable[[Any], bool] = False,
     fast_path: FastPathHandler | None = None,
 ) -> Route:
     """Build the route for a gRPC path, taking the message types and stream kind from ``proto/``.
 
-    ``handler`` must have the signature that `Method` describes.
+    ``handler`` must have the signature that `GrpcMethod` describes.
     """
     service, _, name = path[1:].rpartition("/")
     descriptor = Default().FindServiceByName(service).methods_by_name[name]
@@ -119,7 +112,9 @@ def make_route(
         request_type=request_type,
         response_type=GetMessageClass(descriptor.output_type),
         access=access,
-        allowed_on_learner=allowed_on_learner,
+        allowed_on_learner=allowed_on_learner
+        if callable(allowed_on_learner)
+        else lambda _request: allowed_on_learner,
     )
 
 

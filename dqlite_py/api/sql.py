@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -16,7 +16,6 @@ from dqlite_py.api.routes import (
     Route,
     RunAsCaller,
     SendResponse,
-    always_on_learner,
     make_route,
     routes_by_path,
     send_with_timeout,
@@ -139,31 +138,23 @@ class _SqlHandlers:
 
         Raises NotRead if the client stalls.
         """
-        auth_cache, require = (
-            self._service.auth_cache,
-            partial(require_read_permission, database=request.database),
-        )
+        require = partial(require_read_permission, database=request.database)
 
         async def download(caller: Caller | None) -> None:
-            async with cancel_on_revocation(auth_cache, caller, require):
-                await self._backup(request, send, caller)
+            async with cancel_on_revocation(self._service.auth_cache, caller, require):
+                copy = await self._service.backup(request.database, caller, local=request.local)
+                with closing(copy):
+                    left_bytes = copy.size_bytes
+                    async for chunk in copy.chunks():
+                        for at in range(0, len(chunk), BACKUP_CHUNK_BYTES):
+                            data = chunk[at : at + BACKUP_CHUNK_BYTES]
+                            left_bytes -= len(data)
+                            sha256 = b"" if left_bytes else copy.sha256
+                            await send_with_timeout(
+                                send, pb.BackupResponse(data=data, sha256=sha256)
+                            )
 
         await self._as_caller(call, download)
-
-    async def _backup(
-        self, request: pb.BackupRequest, send: SendResponse, caller: Caller | None
-    ) -> None:
-        copy = await self._service.backup(request.database, caller, local=request.local)
-        try:
-            left_bytes = copy.size_bytes
-            async for chunk in copy.chunks():
-                for at in range(0, len(chunk), BACKUP_CHUNK_BYTES):
-                    data = chunk[at : at + BACKUP_CHUNK_BYTES]
-                    left_bytes -= len(data)
-                    sha256 = b"" if left_bytes else copy.sha256
-                    await send_with_timeout(send, pb.BackupResponse(data=data, sha256=sha256))
-        finally:
-            copy.close()
 
     async def restore(
         self, requests: AsyncIterator[pb.RestoreRequest], send: SendResponse, call: CallContext
@@ -265,7 +256,7 @@ def routes(service: SqlService, as_caller: RunAsCaller) -> list[Route]:
             _SQL + "Changes",
             ChangesHandler(service.feeds, as_caller).stream_changes,
             Access.PUBLIC,
-            allowed_on_learner=always_on_learner,
+            allowed_on_learner=True,
         ),
         make_route(_SQL + "CreateDatabase", handlers.create, Access.ROOT_GATE_ONLY),
         make_route(_SQL + "SetQuota", handlers.set_quota, Access.ROOT_GATE_ONLY),

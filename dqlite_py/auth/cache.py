@@ -27,15 +27,13 @@ class AuthCache:
     def __init__(self) -> None:
         # Speculative state, used only by the writer.
         self.writer_state = AuthState()
-        self.last_published_state = (
-            self.writer_state
-        )  # the state whose version was last put in an entry
+        # The state whose version was last put in an entry.
+        self.last_published_state = self.writer_state
         self._prepared: dict[bytes, AuthState] = {}  # by version, until the entry is applied
         # Committed state, used only on the event loop.
         self.state = AuthState()  # the newest that this member has loaded; it may be stale
-        self.is_auth_disabled = (
-            True  # true only if certain, so it is false while the state is stale
-        )
+        # True only if certain, so it is false while the state is stale.
+        self.is_auth_disabled = True
         self._change_count = 0  # counts applied changes and reloads
         self._stale = False
         self._reload_needed = asyncio.Event()  # set while the state is stale

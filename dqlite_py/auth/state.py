@@ -121,10 +121,7 @@ class AuthState:
 
     def is_root(self, caller: Caller | None) -> bool:
         """Return whether the caller has every permission, as root or because auth is disabled."""
-        if not self.enabled:
-            return True
-        user = None if caller is None else self.users.get(caller.name)
-        return user is not None and ROOT_NAME in user.roles
+        return not self.enabled or self.has_role(caller, ROOT_NAME)
 
     def has_role(self, caller: Caller | None, role: str) -> bool:
         """Return whether the caller has the role."""

@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgpack
@@ -263,7 +263,7 @@ class JoinService:
         return join_pb2.RedeemResponse(
             cluster_id=response.cluster_id,
             member_id=response.member_id,
-            members=[member_to_pb(member) for member in response.members],
+            members=[member_to_pb(replace(one, is_witness=False)) for one in response.members],
             refusal=response.refusal,
             retry=response.retry,
             proof=proofs.response_proof(nonces, join_request, response),

@@ -11,9 +11,8 @@ from dqlite_py.system.tls import der, pem
 
 CA_FILE: Final = "ca.crt"  # one CA; during a rotation the old one, then the new one
 CA_KEY_FILES: Final = ("ca.key", "ca-next.key")  # in the order of CA_FILE
-CERTIFICATES_PENDING_FILE: Final = (
-    "certificates.pending"  # exists while the certificates are placeholders
-)
+# This file exists while the certificates are placeholders.
+CERTIFICATES_PENDING_FILE: Final = "certificates.pending"
 SERVER_PAIR, PEER_PAIR, CLIENT_PAIR = "server", "peer", "client"
 
 DERIVED_CA_NAME: Final = "dqlite-py"  # its key is derived from the cluster's first token

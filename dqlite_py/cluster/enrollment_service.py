@@ -132,21 +132,16 @@ class EnrollmentService:
         return response
 
     def _status(self, token: ClusterToken) -> dict[str, Any]:
-        member_info = self.member_info
+        # A server that is not a member yet reports zero ids and no members.
+        info = self.member_info or RunningMemberInfo(0, 0, tuple, lambda: False)
+        authenticates = info.authenticates_certificates
         status: dict[str, Any] = {
             "accepts_former_token": token.former is not None,
-            "cluster_id": 0 if member_info is None else member_info.cluster_id,
-            "member_id": 0 if member_info is None else member_info.member_id,
-            "members": [
-                _describe(member) for member in (member_info.members() if member_info else ())
-            ],
-            "is_witness": member_info is not None
-            and member_info.authenticates_certificates is None,
-            "authenticates_certificates": bool(
-                member_info
-                and member_info.authenticates_certificates
-                and member_info.authenticates_certificates()
-            ),
+            "cluster_id": info.cluster_id,
+            "member_id": info.member_id,
+            "members": [_describe(member) for member in info.members()],
+            "is_witness": authenticates is None,
+            "authenticates_certificates": authenticates is not None and authenticates(),
         }
         try:
             cas = pem.read_certificates(f"{self._directory}/{CA_FILE}")

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from dqlite_py.cluster.join_protocol import portable_member_record
 from dqlite_py.cluster.tokens import ClusterToken
@@ -36,6 +36,8 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import unpack_member
 from dqlite_py.replica.startup import bootstrap_manifest, joining_manifest
 from dqlite_py.seams import Disk
+
+T = TypeVar("T")
 
 DISK_ID_BYTES = 16
 
@@ -77,9 +79,8 @@ class MissingMember:
 
     cluster_id: int
     member_id: int
-    dialer_urls: tuple[
-        tuple[str, ...], ...
-    ] = ()  # peer URLs of the authenticated members that dialled
+    # The peer URLs of the authenticated members that dialled.
+    dialer_urls: tuple[tuple[str, ...], ...] = ()
 
 
 def ensure_disk_id(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> bytes:
@@ -87,13 +88,12 @@ def ensure_disk_id(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> by
 
     The id is durable on return.
     """
-    document = datadir.load_state_file(DISK_ID_FILE)
-    if document is not None:
-        return bytes(
-            _parse_document(datadir, DISK_ID_FILE, lambda: bytes.fromhex(document["mark"]))
-        )
-    disk_id = random_bytes(DISK_ID_BYTES)
-    datadir.store_state_file(DISK_ID_FILE, {"mark": disk_id.hex()})
+    disk_id = load_parsed_state_file(
+        datadir, DISK_ID_FILE, lambda fields: bytes.fromhex(fields["mark"])
+    )
+    if disk_id is None:
+        disk_id = random_bytes(DISK_ID_BYTES)
+        datadir.store_state_file(DISK_ID_FILE, {"mark": disk_id.hex()})
     return disk_id
 
 
@@ -102,13 +102,9 @@ def load_origin(datadir: DataDir) -> ClusterOrigin | None:
 
     Raises CorruptFile or DiskFailed.
     """
-    document = datadir.load_state_file(CLUSTER_ORIGIN_FILE)
-    if document is None:
-        return None
-    origin: ClusterOrigin = _parse_document(
-        datadir, CLUSTER_ORIGIN_FILE, lambda: ClusterOrigin.from_list(document["origin"])
+    return load_parsed_state_file(
+        datadir, CLUSTER_ORIGIN_FILE, lambda fields: ClusterOrigin.from_list(fields["origin"])
     )
-    return origin
 
 
 def store_origin(datadir: DataDir, origin: ClusterOrigin | None) -> None:
@@ -121,19 +117,14 @@ def store_origin(datadir: DataDir, origin: ClusterOrigin | None) -> None:
 
 def load_missing_member(datadir: DataDir) -> MissingMember | None:
     """Return the record that keeps this server from creating a cluster, or None."""
-    document = datadir.load_state_file(MISSING_MEMBER_FILE)
-    if document is None:
-        return None
-    missing: MissingMember = _parse_document(
-        datadir,
-        MISSING_MEMBER_FILE,
-        lambda: MissingMember(
-            int(document["cluster_id"], 16),
-            int(document["member_id"], 16),
-            tuple(tuple(urls) for urls in document["others"]),
-        ),
-    )
-    return missing
+
+    def parse(fields: Any) -> MissingMember:
+        dialer_urls = tuple(tuple(urls) for urls in fields["others"])
+        return MissingMember(
+            int(fields["cluster_id"], 16), int(fields["member_id"], 16), dialer_urls
+        )
+
+    return load_parsed_state_file(datadir, MISSING_MEMBER_FILE, parse)
 
 
 def store_missing_member(datadir: DataDir, missing: MissingMember) -> None:
@@ -161,9 +152,11 @@ def has_bootstrap_files(datadir: DataDir) -> bool:
     return any(datadir.has_state_file(name) for name in (DISK_ID_FILE, MISSING_MEMBER_FILE))
 
 
-def _parse_document(datadir: DataDir, name: str, parse: Callable[[], Any]) -> Any:
+def load_parsed_state_file(datadir: DataDir, name: str, parse: Callable[[Any], T]) -> T | None:
+    """Return the parsed content of a state file, or None if it is missing. Raises CorruptFile."""
+    document = datadir.load_state_file(name)
     try:
-        return parse()
+        return None if document is None else parse(document)
     except (ValueError, KeyError, TypeError) as error:
         raise CorruptFile(path=f"{datadir.path}/{name}", detail="its content is wrong") from error
 

@@ -168,9 +168,8 @@ class PendingChallenges:
     def __init__(self, limit: int = MAX_PENDING_CHALLENGES, ttl_s: float = CHALLENGE_TTL_S) -> None:
         self._limit = limit
         self._ttl_s = ttl_s
-        self._issued: OrderedDict[JoinNonces, float] = (
-            OrderedDict()
-        )  # issue time in monotonic seconds
+        # The issue time of each challenge, in monotonic seconds.
+        self._issued: OrderedDict[JoinNonces, float] = OrderedDict()
 
     def issue(self, nonces: JoinNonces, now_s: float) -> None:
         """Store a challenge that was issued at ``now_s`` (monotonic seconds)."""
@@ -228,13 +227,14 @@ def _member_fields(members: Iterable[Member]) -> _Field:
 
 # --- member records in join responses -------------------------------------------------------------
 def member_to_pb(member: Member) -> rpc_pb2.Member:
-    """Convert a member record to etcd's Member message, without the witness flag."""
+    """Convert a member record to etcd's Member message."""
     return rpc_pb2.Member(
         ID=member.id,
         name=member.name,
         peerURLs=member.peer_urls,
         clientURLs=member.client_urls,
         isLearner=member.is_learner,
+        isWitness=member.is_witness,
     )
 
 

@@ -113,9 +113,8 @@ class CertificateProvisioner:
                 error.url == machine.own_peer_url and error.failure is EnrollmentFailure.UNREACHABLE
             )
         if machine.contact_urls:
-            return (
-                error.failure is EnrollmentFailure.UNREACHABLE
-            )  # the others are not installed yet
+            # The other servers are not installed yet.
+            return error.failure is EnrollmentFailure.UNREACHABLE
         if error.failure is EnrollmentFailure.UNREACHABLE:
             raise StartRefused(
                 reason=f"another machine dials this machine's peer port but gave no CA ({error}). "

@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from dqlite_py.cluster import ids
-from dqlite_py.cluster.initial_state import load_origin, store_origin
+from dqlite_py.cluster.initial_state import load_origin, load_parsed_state_file, store_origin
 from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import (
@@ -90,7 +90,7 @@ def inspect_survivor(datadir: DataDir, disk: Disk) -> SurvivingMember:
     """
     assert datadir.identity is not None
     storage, catalog = _open(datadir, disk)
-    try:
+    with closing(storage):
         last = storage.last_index()
         survivor = SurvivingMember(
             datadir.identity,
@@ -99,8 +99,7 @@ def inspect_survivor(datadir: DataDir, disk: Disk) -> SurvivingMember:
             storage.initial_state()[0].commit,
             catalog.members,
         )
-    finally:
-        storage.close()
+
     if not last:
         raise StartRefused(
             reason=f"{datadir.path} is of a member that never got the cluster's data; choose "
@@ -193,15 +192,12 @@ def _store_reset_record(
 
 def _load_reset_record(datadir: DataDir) -> tuple[int, list[int], bool]:
     """Return the new cluster id, the former cluster ids, and whether the reset is complete."""
-    document = datadir.load_state_file(RESET_FILE)
-    if document is None:
-        return 0, [], True
-    try:
-        former = [int(one, 16) for one in document["former"]]
-        return int(document["cluster_id"], 16), former, bool(document["done"])
-    except (ValueError, KeyError, TypeError) as error:
-        path = f"{datadir.path}/{RESET_FILE}"
-        raise CorruptFile(path=path, detail="its content is wrong") from error
+
+    def parse(fields: Any) -> tuple[int, list[int], bool]:
+        former = [int(one, 16) for one in fields["former"]]
+        return int(fields["cluster_id"], 16), former, bool(fields["done"])
+
+    return load_parsed_state_file(datadir, RESET_FILE, parse) or (0, [], True)
 
 
 # --- the log --------------------------------------------------------------------------------------

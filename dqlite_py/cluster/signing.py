@@ -45,7 +45,7 @@ class CertificateProfile:
     hosts: tuple[str, ...] = ()
     allows_server_auth: bool = False  # valid for TLS servers as well as clients
     org_unit: str = ""
-    lifetime: timedelta | None = None  # None: MACHINE_LIFETIME, and valid since BEGIN
+    lifetime: timedelta | None = None  # None: MACHINE_CERTIFICATE_LIFETIME, from VALIDITY_START
 
 
 def witness_profile(hosts: Sequence[str]) -> CertificateProfile:

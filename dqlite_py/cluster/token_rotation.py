@@ -8,11 +8,12 @@ their restarts. The files can be changed while the server runs; it reads them at
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.errors import StartRefused
+from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, TOKEN_FILE
+from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, TOKEN_FILE, DataDir
 from dqlite_py.seams import replace_file
 from dqlite_py.system.disk import OsDisk
 
@@ -31,6 +32,14 @@ def load_former_token(directory: str) -> ClusterToken | None:
     Raises CorruptFile if the file is damaged, and OSError.
     """
     return _load(f"{directory}/{FORMER_TOKEN_FILE}")
+
+
+def load_member_token(datadir: DataDir) -> ClusterToken:
+    """Return a member's token, with the former one during a rotation. Raises CorruptFile."""
+    text = datadir.load_token()
+    if text is None:
+        raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
+    return replace(ClusterToken.parse(text), former=load_former_token(datadir.path))
 
 
 def rotate_token(directory: str, new: ClusterToken) -> None:

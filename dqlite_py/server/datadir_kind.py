@@ -5,8 +5,6 @@ from __future__ import annotations
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import WITNESS_FILE, DataDir
 
-"""In the data directory of a witness, and of no server."""
-
 
 def require_datadir_kind(datadir: DataDir, *, witness: bool) -> None:
     """Raise StartRefused if a witness opens a server's data directory, or the reverse."""

@@ -26,7 +26,7 @@ from dqlite_py.http.web import BodyReadError, WebHandler, WebRequest, WebRespons
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.loop.executor import run_in_daemon_thread
-from dqlite_py.metrics.registry import CONTENT_TYPE, MetricsRegistry
+from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.replica.replica import Replica
 from dqlite_py.server.services import ServerServices
 from dqlite_py.server.tls import ServerTls
@@ -112,7 +112,6 @@ class ServerPorts:
             replica,
             machine,
             metrics.render_exposition,
-            metrics_type=CONTENT_TYPE,
             authority=bytes if authority is None else authority.pem,
         )
         status_sources = StatusDependencies(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from dqlite_py.cluster import reset as resets
@@ -27,43 +27,39 @@ from dqlite_py.system import audit
 from dqlite_py.system.network import TcpNetwork
 
 
-@dataclass(frozen=True, slots=True)
-class ResetReport:
-    """The outcome of a cluster reset, as reported to the operator."""
-
-    survivor: SurvivingMember
-    log_written_at: str  # formatted for the report
-    cluster_id: int
-    probes: Sequence[MemberProbeResult]
-
-    def report_lines(self) -> list[str]:
-        """Return the operator's report, one paragraph per line."""
-        survivor, own = self.survivor, self.survivor.identity
-        first = survivor.committed_index + 1
-        kept = (
-            f"Found: {own.name} has the log up to index {survivor.last_index}, last written "
-            f"{self.log_written_at}. Writes that reached only other members are lost."
+def _report_lines(
+    survivor: SurvivingMember,
+    log_written_s: float,
+    cluster_id: int,
+    probes: Sequence[MemberProbeResult],
+) -> list[str]:
+    """Return the operator's report, one paragraph per line."""
+    own = survivor.identity
+    first = survivor.committed_index + 1
+    kept = (
+        f"Found: {own.name} has the log up to index {survivor.last_index}, last written "
+        f"{format_utc(log_written_s)}. Writes that reached only other members are lost."
+    )
+    uncommitted = (
+        f"Entries from {first} on were not known to be committed. They are kept too, and count "
+        "from now on."
+        if first <= survivor.last_index
+        else "All entries were known to be committed."
+    )
+    lines = [kept, uncommitted]
+    if missing := [
+        f"{probe.label} at {probe.url} ({probe.error})"
+        for probe in probes
+        if probe.state is ProbeOutcome.UNREACHABLE
+    ]:
+        lines.append(f"Missing, and members no more: {'; '.join(missing)}.")
+    if running := [probe.label for probe in probes if probe.state is ProbeOutcome.RUNNING]:
+        lines.append(
+            f"Running with no newer data, and no longer members: {', '.join(running)}. Stop "
+            "them now."
         )
-        uncommitted = (
-            f"Entries from {first} on were not known to be committed. They are kept too, and count "
-            "from now on."
-            if first <= survivor.last_index
-            else "All entries were known to be committed."
-        )
-        lines = [kept, uncommitted]
-        if missing := [
-            f"{probe.label} at {probe.url} ({probe.error})"
-            for probe in self.probes
-            if probe.state is ProbeOutcome.UNREACHABLE
-        ]:
-            lines.append(f"Missing, and members no more: {'; '.join(missing)}.")
-        if running := [probe.label for probe in self.probes if probe.state is ProbeOutcome.RUNNING]:
-            lines.append(
-                f"Running with no newer data, and no longer members: {', '.join(running)}. Stop "
-                "them now."
-            )
-        became = f"Cluster {own.cluster_id:x} is {self.cluster_id:x} now, with {own.name} alone."
-        return [*lines, became]
+    became = f"Cluster {own.cluster_id:x} is {cluster_id:x} now, with {own.name} alone."
+    return [*lines, became]
 
 
 def format_utc(unix_s: float) -> str:
@@ -88,10 +84,11 @@ def require_member_data(config: ServerConfig, disk: Disk) -> None:
 
 async def reset_if_safe(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
-) -> ResetReport:
+) -> list[str]:
     """Make the member in ``datadir`` a cluster of its own, unless probes show that is unsafe.
 
-    Raises StartRefused, in which case nothing has changed, or a storage error such as CorruptFile.
+    Returns the report for the operator. Raises StartRefused, in which case nothing has changed, or
+    a storage error such as CorruptFile.
     """
     with preserve_log_mtime(datadir.raft_path) as written_s:
         survivor = resets.inspect_survivor(datadir, disk)
@@ -106,7 +103,7 @@ async def reset_if_safe(
     resets.reset_to_single_member(datadir, disk, secrets.token_bytes)
     assert datadir.identity is not None
     audit.log_event("cluster.reset", cluster=f"{datadir.identity.cluster_id:x}")
-    return ResetReport(survivor, format_utc(written_s), datadir.identity.cluster_id, probes)
+    return _report_lines(survivor, written_s, datadir.identity.cluster_id, probes)
 
 
 async def probe_other_members(

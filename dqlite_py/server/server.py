@@ -165,24 +165,16 @@ def _replica_settings(
     )
 
 
+@dataclass(eq=False, repr=False)
 class Server:
     """A fully constructed server. Call ``run`` once."""
 
-    def __init__(
-        self,
-        config: ServerConfig,
-        membership: ClusterMembership,
-        replica: Replica,
-        services: ServerServices,
-        ports: ServerPorts,
-        host: HostProgram,
-    ) -> None:
-        self._config = config
-        self._membership = membership
-        self.replica = replica
-        self.services = services
-        self._ports = ports
-        self._host = host
+    config: ServerConfig
+    membership: ClusterMembership
+    replica: Replica
+    services: ServerServices
+    ports: ServerPorts
+    host: HostProgram
 
     async def run(self, stop: asyncio.Event) -> int:
         """Serve until ``stop`` is set or this member is removed."""
@@ -191,9 +183,9 @@ class Server:
                 listening = asyncio.Event()
                 background = [
                     tasks.create_task(self.replica.run(listening.set)),
-                    tasks.create_task(self._membership.tls.renewal.run()),
+                    tasks.create_task(self.membership.tls.renewal.run()),
                     *(tasks.create_task(run()) for run in self.services.background_tasks),
-                    tasks.create_task(self._ports.run_sampler()),
+                    tasks.create_task(self.ports.run_sampler()),
                 ]
                 self._watch_task = tasks.create_task(self.services.watch_hub.run())
                 main = tasks.create_task(self._serve(stop, listening, tasks))
@@ -212,8 +204,8 @@ class Server:
         Errors are only logged, so that they do not hide the cause of the stop.
         """
         try:
-            await self._ports.close(0.0)
-            with preserve_log_mtime(self._membership.datadir.raft_path):
+            await self.ports.close(0.0)
+            with preserve_log_mtime(self.membership.datadir.raft_path):
                 await self.replica.close()
         except DqliteError as error:
             log.error("not closed in good order", extra={"reason": str(error)})
@@ -222,7 +214,7 @@ class Server:
         self, stop: asyncio.Event, listening: asyncio.Event, tasks: asyncio.TaskGroup
     ) -> int:
         await listening.wait()
-        await self._ports.open_for_metrics(tasks)
+        await self.ports.open_for_metrics(tasks)
         stopping = asyncio.ensure_future(stop.wait())
         removed = asyncio.ensure_future(self.replica.wait_removed())
         opened = asyncio.ensure_future(self.replica.wait_ready())
@@ -232,8 +224,8 @@ class Server:
             await asyncio.wait([stopping, removed, opened], return_when=asyncio.FIRST_COMPLETED)
             if opened.done():
                 await self.services.check_before_serving()
-                await self._ports.open_for_clients(tasks)
-                self._host.on_serving(self)
+                await self.ports.open_for_clients(tasks)
+                self.host.on_serving(self)
                 waiting.append(tasks.create_task(self._publish()))
                 await asyncio.wait([stopping, removed], return_when=asyncio.FIRST_COMPLETED)
             flush_by_s = asyncio.get_running_loop().time() + ARCHIVE_FLUSH_DEADLINE_S
@@ -241,7 +233,7 @@ class Server:
                 await self._transfer_leadership()
             self._watch_task.cancel()  # ends the watch streams, which outlast the grace period
             self.services.feeds.stop()  # ends the change feeds, for the same reason
-            await self._ports.close(STOP_GRACE_S)
+            await self.ports.close(STOP_GRACE_S)
             await self.services.flush_backups(flush_by_s - asyncio.get_running_loop().time())
             if removed.done():
                 raise StartRefused(reason=self._removed_message())
@@ -261,22 +253,22 @@ class Server:
                 break
             await asyncio.sleep(PUBLISH_RETRY_S)
         self._not_ready_logger.cancel()
-        self._host.on_ready()
+        self.host.on_ready()
         log.info(
             "ready to serve client requests",
             extra={
                 "member": f"{self.replica.member_id:x}",
                 "cluster": f"{self.replica.cluster_id:x}",
-                "client_urls": ",".join(self._config.member.listen_client_urls),
+                "client_urls": ",".join(self.config.member.listen_client_urls),
             },
         )
-        if self._config.member.serves_only_local_clients:
+        if self.config.member.serves_only_local_clients:
             log.info("serves clients on this machine only: --listen-client-urls lets others in")
         await self._publish_addresses()
 
     async def _try_publish(self) -> bool:
         """Update this member's entry in the member list; return whether it is ready to serve."""
-        own, replica = self._config.member, self.replica
+        own, replica = self.config.member, self.replica
         try:
             await replica.peer_url_publisher.publish()
             await replica.read_barrier()
@@ -321,7 +313,7 @@ class Server:
                 logged = wait
 
     def _removed_message(self) -> str:
-        directory, join = self._config.member.data_dir, self._config.join
+        directory, join = self.config.member.data_dir, self.config.join
         # The same command line can rejoin.
         knows_others = join.server or len(join.initial_cluster) > 1
         how = "again" if knows_others else "with --server and --token"

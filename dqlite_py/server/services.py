@@ -167,9 +167,9 @@ class ServerServices:
         self._routes += [
             *kv.routes(keys, self._headers),
             *lease.routes(self.lease_service, self._headers, self.gate.run_as_caller),
-            *maintenance.routes(
+            *maintenance.MaintenanceHandlers(
                 keys, kv_maintenance, machine, replica, self._headers, quota_bytes=quota_bytes
-            ),
+            ).routes(),
         ]
         compare_every_s = self._config.maintenance.corrupt_check_interval_s
         self._corruption = CorruptionChecker(replica, machine, interval_s=compare_every_s)

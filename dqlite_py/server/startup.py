@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
@@ -22,10 +22,10 @@ from dqlite_py.cluster.initial_state import (
     remove_bootstrap_files,
     store_initial_state,
 )
-from dqlite_py.cluster.token_rotation import load_former_token
+from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, ServerConfig
-from dqlite_py.errors import CorruptFile, InvalidSetting, StartRefused
+from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import RESET_FLAG_FILE, DataDir
 from dqlite_py.seams import Disk
 from dqlite_py.server.datadir_kind import require_datadir_kind, store_datadir_kind
@@ -141,10 +141,8 @@ async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
     StartRefused, InvalidSetting or a storage error. A reset is refused if one was done since the
     last normal start, because the flag may have been left in a unit file.
     """
-    from dqlite_py.server.reset_command import (  # imported late: rarely needed
-        require_member_data,
-        reset_if_safe,
-    )
+    # Imported late: rarely needed.
+    from dqlite_py.server.reset_command import require_member_data, reset_if_safe
     from dqlite_py.server.rollback_command import roll_back_to_backup
 
     directory = config.member.data_dir
@@ -174,8 +172,8 @@ async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
                 f"To reset it again all the same, remove {directory}/{RESET_FLAG_FILE} before"
             )
         security = load_server_tls(config, datadir, disk)
-        done = await reset_if_safe(config, datadir, disk, _stored_token(datadir), security)
-        return [*done.report_lines(), *_next_steps(directory)]
+        report = await reset_if_safe(config, datadir, disk, _stored_token(datadir), security)
+        return [*report, *_next_steps(directory)]
     finally:
         datadir.close()
 
@@ -198,8 +196,7 @@ async def _force_new_cluster(
         return
     from dqlite_py.server.reset_command import reset_if_safe
 
-    done = await reset_if_safe(config, datadir, disk, token, security)
-    for line in done.report_lines():
+    for line in await reset_if_safe(config, datadir, disk, token, security):
         log.warning("cluster reset", extra={"reason": line})
 
 
@@ -309,14 +306,11 @@ async def require_free_ports(config: ServerConfig) -> None:
 
 
 def _stored_token(datadir: DataDir) -> ClusterToken:
-    text = datadir.load_token()
-    if text is None:
-        raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
-    former = load_former_token(datadir.path)
-    if former is not None:
+    token = load_member_token(datadir)
+    if token.former is not None:
         audit.log_event("token.rotate")
         log.warning(
             "the former secret is accepted too",
             extra={"remedy": "once all members have the new one, run `dqlite-py token forget`"},
         )
-    return replace(ClusterToken.parse(text), former=former)
+    return token

@@ -11,16 +11,14 @@ import json
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from random import SystemRandom
 from typing import Final
 
 from dqlite_py.cluster.enrollment_service import RunningMemberInfo
-from dqlite_py.cluster.tokens import ClusterToken
+from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, ServerConfig
-from dqlite_py.errors import CorruptFile, DqliteError, Fatal, StartRefused
-from dqlite_py.journal import token_file
-from dqlite_py.journal.datadir import FORMER_TOKEN_FILE, DataDir
+from dqlite_py.errors import DqliteError, Fatal, StartRefused
+from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from dqlite_py.metrics.text_format import format_family_header, format_sample
@@ -32,7 +30,6 @@ from dqlite_py.replica.witness import (
     WitnessSettings,
     open_witness_log,
 )
-from dqlite_py.seams import Disk
 from dqlite_py.server.datadir_kind import require_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
@@ -84,7 +81,7 @@ async def _open(
     config: ServerConfig, datadir: DataDir, outside: WitnessSeams, security: ServerTls
 ) -> Witness:
     raft, urls = config.raft, config.member.advertise_peer_urls
-    token, former = _load_tokens(outside.disk, datadir)
+    token = load_member_token(datadir)
     limits = LogStorageLimits(
         cache_bytes=LOG_CACHE_BYTES, zeroing_step_bytes=PREALLOCATION_STEP_BYTES
     )
@@ -113,30 +110,20 @@ async def _open(
     worker = outside.workers.create_worker("raft-log")
     manifest, storage = await open_witness_log(datadir, outside, limits, worker)
     witness = Witness(datadir, outside, settings, worker, manifest, storage)
-    if former is not None:
-        witness.transport.accept_former_secret(former.key)
+    if token.former is not None:
+        witness.transport.accept_former_secret(token.former.key)
         audit.log_event("token.rotate")
     witness.calls.register(PING_PEER_CALL, _handle_ping)
     view = RunningMemberInfo(
         witness.cluster_id, witness.member_id, lambda: witness.history.latest.catalog.members
     )
-    security.serve_enrollment(replace(token, former=former), view)
+    security.serve_enrollment(token, view)
     return witness
 
 
 async def _handle_ping(_payload: bytes) -> bytes:
     """Reply to the leader's liveness check."""
     return b""
-
-
-def _load_tokens(disk: Disk, datadir: DataDir) -> tuple[ClusterToken, ClusterToken | None]:
-    """Return the cluster token, and the former token if a rotation is in progress."""
-    text = datadir.load_token()
-    if text is None:
-        raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")
-    path = f"{datadir.path}/{FORMER_TOKEN_FILE}"
-    former = token_file.decode(path, disk.read(path)) if disk.exists(path) else None
-    return ClusterToken.parse(text), None if former is None else ClusterToken.parse(former)
 
 
 async def _serve(

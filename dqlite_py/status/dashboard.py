@@ -30,9 +30,8 @@ from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
 
 MAX_CLOCK_SKEW_S: Final = 5.0
-FULL_HISTORY_S: Final = (
-    RETAINED_SAMPLES - 2
-) * SAMPLE_INTERVAL_S  # the span of a full history, less one sample
+# The span of a full history, less one sample.
+FULL_HISTORY_S: Final = (RETAINED_SAMPLES - 2) * SAMPLE_INTERVAL_S
 USAGE_WARNING_RATIO: Final = 0.8  # of a quota, or of the limit on open files
 SLOW_FSYNC_MS: Final = 100
 RECENT_SAMPLE_COUNT: Final = 20  # five minutes
@@ -76,9 +75,10 @@ class ClusterDashboard:
         self._newest = max(
             one.newest_sample for one in reports.values() if not self._has_clock_skew(one)
         )
-        applied = {member_id: self._series(one, "applied") for member_id, one in reports.items()}
-        self._applied = applied
-        self._max_applied = _merge_series(applied.values(), max)
+        self._applied = {
+            member_id: self._series(one, "applied") for member_id, one in reports.items()
+        }
+        self._max_applied = _merge_series(self._applied.values(), max)
         self._writes = [None, *(_rate(*pair) for pair in pairwise(self._max_applied))]
         self._leader = reports.get(own.server.status.leader)
 
@@ -177,7 +177,7 @@ class ClusterDashboard:
             "Watchers",
             format_count(watchers),
             f"{format_count(behind)} catch up" if behind else "all up to date",
-            _with_current_value(_merge_series(self._all_series("watchers"), _sum), watchers),
+            _with_current_value(_merge_series(self._all_series("watchers"), sum), watchers),
             least=10,
         )
         leases = self._leader.current.get("leases") if self._leader else None
@@ -224,7 +224,7 @@ class ClusterDashboard:
             "Slow calls",
             format_count(sum(map(_counter_increase, lines.values()))) if longest_s else "-",
             note if longest_s else "counted from now on",
-            _merge_series(map(_counter_deltas, lines.values()), _sum),
+            _merge_series(map(_counter_deltas, lines.values()), sum),
             "in 15 s",
         )
 
@@ -418,10 +418,6 @@ def _merge_series(
         pick(known) if (known := [one for one in values if one is not None]) else None
         for values in zip(*lines, strict=True)
     ]
-
-
-def _sum(values: list[float]) -> float:
-    return sum(values)
 
 
 def _with_current_value(line: TimeSeries, value: float | None) -> TimeSeries:

@@ -23,9 +23,8 @@ ROWS_PER_PAGE: Final = 50
 MAX_COLUMNS: Final = 600  # each takes three of a query's 2,000 result columns
 MAX_CELL_BYTES: Final = 200  # of a value in a list
 MAX_VALUE_BYTES: Final = 64 << 10  # of a value that is shown alone
-CONTROL_CHARACTERS: Final = re.compile(
-    r"[\x00-\x08\x0b\x0c\x0e-\x1f]"
-)  # text with these is shown as a blob
+# Text with these characters is shown as a blob.
+CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 MAX_CODE_POINT: Final = "\U0010ffff"  # sorts after any character that can follow a prefix
 # Keys are returned in storage order, so the first page needs no sort.
 TEXT_KEYS_SQL: Final = (

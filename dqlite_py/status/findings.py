@@ -141,9 +141,8 @@ def client_addresses(member: rpc_pb2.Member) -> list[str]:
 # --- findings -------------------------------------------------------------------------------------
 SECONDS_PER_DAY: Final = 86_400
 EXPIRY_WARNING_S: Final = 30 * SECONDS_PER_DAY
-SHORT_CERTIFICATE_LIFETIME_S: Final = (
-    14 * SECONDS_PER_DAY
-)  # shorter lifetimes imply automatic renewal
+# Shorter lifetimes imply automatic renewal.
+SHORT_CERTIFICATE_LIFETIME_S: Final = 14 * SECONDS_PER_DAY
 FLAG_BY_CERTIFICATE_FILE: Final = {
     ("client", "server"): "--cert-file",
     ("client", "authority"): "--trusted-ca-file",
@@ -539,26 +538,19 @@ def _unconnected(now: ClusterView) -> Iterator[Finding]:
     """Yield a finding for each unqueried member that no queried server is connected to."""
     for member in now.members:
         seen = now.peer_observations(member.ID)
-        unheard = now.report_of(member.ID) is None and now.failure_of(member) is None
+
         has_run = member.clientURLs or member.isWitness
-        if not (unheard and has_run and seen) or any(one.connected for one in seen):
+        if _was_queried(now, member) or not (has_run and seen) or now.is_connected(member.ID):
             continue
+        label = f"{member_name(now, member.ID)} ({_joined(member.peerURLs)})"
         if member.isWitness:
-            yield Finding(
-                f"{member_name(now, member.ID)} ({_joined(member.peerURLs)}), the witness, "
-                "is gone: no server may be lost until it is back: "
-                + _remedy_with_removal("start it", now, member, " and let another witness join"),
-                is_transient=True,
-                is_about_other_member=True,
-            )
+            remedy = _remedy_with_removal("start it", now, member, " and let another witness join")
+            text = f"{label}, the witness, is gone: no server may be lost until it is back"
         else:
-            yield Finding(
-                f"{member_name(now, member.ID)} ({_joined(member.peerURLs)}) can not be reached by "
-                f"{_joined(_label(now, one) for one in now.reports)}: "
-                + _remedy_with_removal("start it", now, member),
-                is_transient=True,
-                is_about_other_member=True,
-            )
+            servers = _joined(_label(now, one) for one in now.reports)
+            remedy = _remedy_with_removal("start it", now, member)
+            text = f"{label} can not be reached by {servers}"
+        yield Finding(f"{text}: {remedy}", is_transient=True, is_about_other_member=True)
 
 
 def _high_rtt(now: ClusterView) -> Iterator[Finding]:

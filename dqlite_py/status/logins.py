@@ -67,9 +67,8 @@ class StatusPageLogins:
 
         Raises Refused.
         """
-        self._authenticator.reject_cross_origin(
-            request
-        )  # so that other sites cannot guess passwords
+        # Other sites must not be able to guess passwords.
+        self._authenticator.reject_cross_origin(request)
         try:
             fields = json.loads(body)
             auth_request = rpc_pb2.AuthenticateRequest(

@@ -12,7 +12,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from dqlite_py.api import backup_health
-from dqlite_py.api.cluster import member_to_message
+from dqlite_py.cluster.join_protocol import member_to_pb
 from dqlite_py.errors import DqliteError, PeerFailed, PeerUnreachable
 from dqlite_py.replica.replica import Replica
 from dqlite_py.status import report
@@ -74,7 +74,7 @@ class OverviewCollector:
         reports: dict[int, MemberReport] = {}
         unreachable = []
         for member, packed in zip(members, results, strict=True):
-            address = next(iter(client_addresses(member_to_message(member))), f"{member.id:x}")
+            address = next(iter(client_addresses(member_to_pb(member))), f"{member.id:x}")
             if isinstance(packed, bytes):
                 reports[member.id] = report.decode_report(packed, address)
                 if not self._detailed:

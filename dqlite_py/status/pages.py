@@ -69,9 +69,8 @@ class StatusPages:
         logins: StatusPageLogins,
         authenticator: HttpAuthenticator,
     ) -> None:
-        self._overview = OverviewCollector(
-            dependencies.replica, detailed=False
-        )  # the overview needs no login
+        # The overview needs no login.
+        self._overview = OverviewCollector(dependencies.replica, detailed=False)
         self._authenticator = authenticator
         self._logins = logins
         self._browser = DataBrowser(dependencies)

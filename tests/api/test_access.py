@@ -88,7 +88,7 @@ def every_route() -> dict[str, Route]:
         *kv.routes(some, some),
         *lease.routes(some, some),
         *cluster.routes(some, some),
-        *maintenance.routes(some, some, some, some, some, quota_bytes=0),
+        *maintenance.MaintenanceHandlers(some, some, some, some, some, quota_bytes=0).routes(),
         *health.routes(),
         *watch.routes(some),
         *auth.routes(some, some),

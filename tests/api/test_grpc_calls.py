@@ -157,14 +157,14 @@ class Served:
             *kv.routes(self.services, headers),
             *lease.routes(self.services, headers),
             *cluster.routes(self.replica, headers),
-            *maintenance.routes(
+            *maintenance.MaintenanceHandlers(
                 self.services,
                 self.services,
                 self.services,
                 self.replica,
                 headers,
                 quota_bytes=2**31,
-            ),
+            ).routes(),
             *health.routes(),
             make_route("/etcdserverpb.Watch/Watch", self.stuck, Access.PUBLIC),
         ]

@@ -19,7 +19,7 @@ from dqlite_py.errors import LeaderChanged, ReadInterrupted, StartRefused
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.http.web import BodyReadError
 from dqlite_py.metrics.histogram import Histogram
-from dqlite_py.metrics.registry import CONTENT_TYPE, MetricsRegistry
+from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.server.ports import LazySqlHttpHandler
 from tests.kit.fake_replica import FakeReplica
@@ -46,7 +46,7 @@ class Site:
         self.failures: list[tuple[str, str]] = []
         self.port = 0
         pages = HealthPages(
-            self.replica, self.store, self.metrics.render_exposition, metrics_type=CONTENT_TYPE
+            self.replica, self.store, self.metrics.render_exposition
         ).pages_by_path()
         self.server = HttpServer(
             WebApp({**pages, "/broken": self._broken}),

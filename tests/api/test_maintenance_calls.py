@@ -158,14 +158,14 @@ def test_a_stalled_snapshot_is_aborted_and_releases_the_copy() -> None:
         replica.copy_primary = copies.copy  # type: ignore[attr-defined]
         headers = HeaderFiller(replica)  # type: ignore[arg-type]
         services: Any = None
-        listed = maintenance.routes(
+        listed = maintenance.MaintenanceHandlers(
             services,
             services,
             services,
             replica,
             headers,
             quota_bytes=0,  # type: ignore[arg-type]
-        )
+        ).routes()
         snapshot = next(route for route in listed if route.path.endswith("/Snapshot"))
         taken: list[rpc.SnapshotResponse] = []
 

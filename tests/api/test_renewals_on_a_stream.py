@@ -24,6 +24,8 @@ class Leader:
     It responds only after the request for ``LATEST``, in reverse order. Lease 3 fails.
     """
 
+    grant = revoke = time_to_live = leases = None  # these tests call only LeaseKeepAlive
+
     def __init__(self) -> None:
         self.asked: list[int] = []
         self.all_asked = asyncio.Event()
@@ -47,6 +49,8 @@ class Leader:
 
 class Unguarded:
     """A fake lease service without authentication. Lease 3 fails; the others share a future."""
+
+    grant = revoke = time_to_live = leases = None
 
     def __init__(self) -> None:
         self.shared: asyncio.Future[int] | None = None

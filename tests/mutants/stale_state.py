@@ -35,8 +35,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="deposed-leader-moves-leadership-to-itself",
-        within="_MaintenanceHandlers.move_leader",
-        old="await self._replica.read_barrier()",
+        within="MaintenanceHandlers._move_leader",
+        old="await self.replica.read_barrier()",
         new="",
         slip="the member knows that it leads",
         breaks='invariant "no stale results": a result without a log entry needs a read barrier',

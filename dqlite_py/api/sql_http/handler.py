@@ -55,9 +55,8 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.access import require_read_permission
 from dqlite_py.system.audit import AuditOutcome
 
-FOREIGN_KEYS_OFF_OPTION: Final = (
-    "foreign_keys=off"  # the default for a dump; its URL can override it
-)
+# The default for a dump; its URL can override it.
+FOREIGN_KEYS_OFF_OPTION: Final = "foreign_keys=off"
 STEP_DOWN_MESSAGE: Final = "POST /leader is not implemented: run `dqlite-py leader move`"
 
 
@@ -142,15 +141,13 @@ class SqlHttpHandler:
                 call = replace(call, time_to_deadline_s=started_s + timeout_s - now_s())
             try:
                 return await self._dispatcher.run(self._routes[path], call, *arguments)
-            except (
-                GrpcError
-            ) as refused:  # log in again if users have changed since the cached login
+            except GrpcError as refused:
+                # Log in again if users have changed since the cached login.
                 is_stale = isinstance(refused.__cause__, AuthOldRevision)
                 if not is_stale or not self._authenticator.invalidate_login(request):
                     raise
-                if (
-                    self._routes[path].kind is MethodKind.BIDI
-                ):  # a request stream cannot be replayed
+                # A request stream cannot be replayed.
+                if self._routes[path].kind is MethodKind.BIDI:
                     raise
             call = await self._authenticator.make_call(request, call.time_to_deadline_s)
             return await self._dispatcher.run(self._routes[path], call, *arguments)
@@ -219,7 +216,7 @@ class SqlHttpHandler:
                 raise GrpcError(Code.INVALID_ARGUMENT, "q is for GET: send the query in the body")
             strings, is_script = await self._read_body(context)
         elif context.options.is_enabled("create"):
-            # So that following a link cannot.
+            # Following a link must not create a database.
             raise GrpcError(Code.INVALID_ARGUMENT, "a database is made by POST")
         elif query := context.options.params.get("q"):
             strings = [pb.Statement(sql=query)]
@@ -253,21 +250,15 @@ class SqlHttpHandler:
         if await _redirect_to_leader(context):
             return
         options = UrlOptions.parse(f"{context.request.query}&{FOREIGN_KEYS_OFF_OPTION}")
-        results = ResultsWriter(context.response, options)
-        try:
-            await self._audited_load(context, options, results)
-        except GrpcError as refused:
-            await results.end_with_refusal(refused, 1)
-        else:
-            await results.end()
+        await _respond(
+            context._replace(options=options), 1, partial(self._audited_load, context, options)
+        )
 
     async def _audited_load(
         self, context: _RequestContext, options: UrlOptions, results: ResultsWriter
     ) -> None:
-        users, caller = (
-            self._authenticator.auth_service,
-            await self._authenticator.resolve_caller(context.call),
-        )
+        users = self._authenticator.auth_service
+        caller = await self._authenticator.resolve_caller(context.call)
         trail = AuditTrail(
             users.audit, users.cache, context.request.path, context.call.client_address
         )
@@ -296,10 +287,8 @@ class SqlHttpHandler:
 
     async def _backup(self, context: _RequestContext) -> None:
         """Serve /db/backup, watching for revoked permissions until the whole dump is sent."""
-        auth_cache, caller = (
-            self._authenticator.auth_service.cache,
-            await self._authenticator.resolve_caller(context.call),
-        )
+        auth_cache = self._authenticator.auth_service.cache
+        caller = await self._authenticator.resolve_caller(context.call)
         require = partial(require_read_permission, database=context.options.database)
         async with (
             self._scratch.for_request() as scratch,
@@ -372,10 +361,8 @@ async def _respond_to_script(
     context: _RequestContext, run_singles: SingleStatementRunner, strings: Sequence[pb.Statement]
 ) -> None:
     """Respond to a script that may write."""
-    steps, is_atomic = (
-        script_parser.split_into_steps(strings),
-        context.options.is_enabled("transaction"),
-    )
+    steps = script_parser.split_into_steps(strings)
+    is_atomic = context.options.is_enabled("transaction")
     if is_atomic:
         steps = scripts.adapt_to_url_transaction(steps)
 

@@ -12,7 +12,7 @@ import binascii
 import json
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from itertools import chain
@@ -372,8 +372,6 @@ def _head(
 
 
 _cached_head: Final = lru_cache(maxsize=256)(_head)
-
-ValueConverter = Callable[[Any], Any]
 
 
 def _boolean(value: Any) -> Any:

@@ -63,9 +63,8 @@ class UrlOptions:
     db_timeout_ms: int  # for all statements together; 0 means the server's limit
     timeout_s: float | None  # for the whole request
     connection: pb.Connection  # the connection settings for the statements
-    linearizable_timeout_ms: (
-        int  # for confirming the leader before a read; 0: the server's own limit
-    )
+    # For confirming the leader before a read; 0 means the server's own limit.
+    linearizable_timeout_ms: int
     allows_fast_path: bool  # a single write may take the fast path
 
     @classmethod

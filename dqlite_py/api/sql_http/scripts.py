@@ -154,9 +154,8 @@ class HttpScriptRunner:
         self._batch_steps = MAX_BATCH_STEPS
         self._string_changes = 0  # rows changed by the latest write of the current string
         self._sends_batches = True  # an older leader takes one statement at a time
-        self._remaining_s = (
-            options.db_timeout_ms / 1000 or None
-        )  # the rest of db_timeout, for transactions
+        # The rest of db_timeout, for transactions.
+        self._remaining_s = options.db_timeout_ms / 1000 or None
         self._started_s = time.perf_counter()  # when the latest call started
 
     # --- without `transaction` in the URL ---------------------------------------------------
@@ -170,9 +169,8 @@ class HttpScriptRunner:
             if error is not None:
                 await self._steps.skip_rest_of_string()
                 await self._results.add_error(error, self._timing())
-                if BEGIN_PATTERN.match(
-                    step.sql
-                ):  # what follows was not meant to be committed on its own
+                # The statements after a failed BEGIN were not meant to be committed on their own.
+                if BEGIN_PATTERN.match(step.sql):
                     await self._fail_the_rest()
             elif nesting.is_open:
                 await self._explicit_transaction()
@@ -425,9 +423,8 @@ class HttpScriptRunner:
 
 def _require_success(response: pb.TransactResponse) -> None:
     """Raise for the error of a response that has ended the transaction without a commit."""
-    if (
-        response.error.code == SQLITE_ABORT_ROLLBACK
-    ):  # the same request may succeed if it is sent again
+    # The same request may succeed if it is sent again.
+    if response.error.code == SQLITE_ABORT_ROLLBACK:
         raise GrpcError(Code.UNAVAILABLE, response.error.message)
     if response.HasField("error"):
         raise _Aborted(response.error)

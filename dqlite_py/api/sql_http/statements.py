@@ -84,7 +84,7 @@ async def write_one(
             return None
     known = [outcome]
 
-    async def again(path: str, *arguments: Any) -> Any:
+    async def replay(path: str, *arguments: Any) -> Any:
         if not known:
             return await run(path, *arguments)
         outcome = known.pop()
@@ -92,7 +92,7 @@ async def write_one(
             raise outcome
         return outcome
 
-    return again
+    return replay
 
 
 def _request(
@@ -199,9 +199,8 @@ class HttpStatementRunner:
             await self._add_write_results(response, started_s)
             return
         for _ in range(min(response.error.statement, len(statements) - 1)):
-            await self._results.add_result(
-                self._results.timing_fields(started_s)
-            )  # rolled back, so no changes
+            # Rolled back, so the result reports no changes.
+            await self._results.add_result(self._results.timing_fields(started_s))
         await self._results.add_error(response.error, self._results.timing_fields(started_s))
 
     async def _execute(
@@ -242,7 +241,7 @@ class HttpStatementRunner:
                 await asyncio.sleep(0)
             await self._results.write(writer.encode_end(timing))
         elif result.columns:  # the statement has RETURNING
-            rows = [[_value(statement) for statement in row.values] for row in result.rows]
+            rows = [[_value(value) for value in row.values] for row in result.rows]
             await self._results.add_rows(result.columns, rows, timing)
         else:
             fields: dict[str, Any] = {}
