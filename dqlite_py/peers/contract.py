@@ -140,14 +140,12 @@ class TransportCounters:
     peers: defaultdict[int, PeerCounters] = field(default_factory=lambda: defaultdict(PeerCounters))
 
     handshakes_rejected: int = 0
-    connections_silent: int = 0  # closed before their first byte, like a port check
     connections_refused: int = 0  # over the limit of unauthenticated connections
     connections_replaced: int = 0
     frames_malformed: int = 0
     messages_dropped: int = 0
     messages_sent: int = 0
     bytes_sent: int = 0
-    calls_sent: int = 0
     calls_served: int = 0
 
 

@@ -13,18 +13,15 @@ from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFaile
 from dqlite_py.peers.contract import (
     CANCEL_METHOD,
     FeatureVersion,
-    PeerHandler,
     PeerInfo,
     PeerProbeHandler,
-    TransportCounters,
-    TransportLimits,
 )
+from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
     FrameError,
     FrameKind,
     FrameSplitter,
-    SendBatcher,
     SendQueue,
     decode_frame_body,
     decode_message,
@@ -34,15 +31,13 @@ from dqlite_py.peers.frames import (
     read_frame_body,
 )
 from dqlite_py.peers.handshake import (
-    ConnectionEpoch,
-    Handshaker,
     Hello,
     describe_peer_error,
     is_peer_probe,
     send_rejection,
 )
 from dqlite_py.raft.messages import Message, MessageKind
-from dqlite_py.seams import Clock, Stream, delay_to_next_multiple
+from dqlite_py.seams import Stream, delay_to_next_multiple
 
 _PONG_FRAME = encode_frame([FrameKind.PONG.value])
 # A reply to call id 0, which every version ignores. It shows the dialer that the link works while
@@ -59,37 +54,22 @@ SpawnTask = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 class InboundConnection:
     """An authenticated connection from another member, which delivers messages and RPCs."""
 
-    def __init__(
-        self,
-        member_id: int,
-        epoch: ConnectionEpoch,
-        stream: Stream,
-        *,
-        dialed_address: str,
-        version: int,
-        clock: Clock,
-        own_id: int,
-        limits: TransportLimits,
-        counters: TransportCounters,
-        handler: PeerHandler,
-        spawn: SpawnTask,
-        batcher: SendBatcher,
-    ) -> None:
-        self.member_id = member_id
-        self.epoch = epoch
-        self.dialed_address = dialed_address
-        self._version = version
-        self._clock = clock
+    def __init__(self, env: TransportEnv, hello: Hello, stream: Stream, spawn: SpawnTask) -> None:
+        self.member_id = hello.from_id
+        self.epoch = hello.epoch
+        self.dialed_address = hello.dialed_address
+        self._version = hello.peer_info.protocol_version
+        self._own_id = hello.to_id
         self._stream = stream
-        self._own_id = own_id
-        self._limits = limits
-        self._counters = counters
-        self._handler = handler
         self._spawn = spawn
-        self._peer_counters = counters.peers[member_id]
-        self._queue = SendQueue(limits, counters, member_id, batcher)
+        self._clock = env.clock
+        self._limits = env.limits
+        self._counters = env.counters
+        self._handler = env.handler
+        self._peer_counters = env.counters.peers[hello.from_id]
+        self._queue = SendQueue(env.limits, env.counters, hello.from_id, env.batcher)
         self._queue.attach(stream)
-        self._frames = FrameSplitter(limits.max_frame_bytes)
+        self._frames = FrameSplitter(env.limits.max_frame_bytes)
         self._calls = 0
         self._bulk_tasks: dict[int, asyncio.Task[None]] = {}  # by call id, while they run
         self._silent_rounds = 0
@@ -240,24 +220,13 @@ class InboundConnection:
 class InboundRegistry:
     """Authenticates inbound peer connections, and keeps the newest one of each member."""
 
-    def __init__(
-        self,
-        handshaker: Handshaker,
-        limits: TransportLimits,
-        counters: TransportCounters,
-        handler: PeerHandler,
-        batcher: SendBatcher,
-        *,
-        clock: Clock,
-        admitted: Callable[[int, PeerInfo], None],
-    ) -> None:
-        self._clock = clock
+    def __init__(self, env: TransportEnv, admitted: Callable[[int, PeerInfo], None]) -> None:
         self.probe_handler: PeerProbeHandler | None = None
-        self._handshaker = handshaker
-        self._limits = limits
-        self._counters = counters
-        self._handler = handler
-        self._batcher = batcher
+        self._env = env
+        self._handshaker = env.handshaker
+        self._limits = env.limits
+        self._counters = env.counters
+        self._handler = env.handler
         self._on_admitted = admitted
         self._unauthenticated = 0
         self._live: dict[int, InboundConnection] = {}
@@ -301,7 +270,9 @@ class InboundRegistry:
         self._unauthenticated += 1
         try:
             async with asyncio.timeout(self._limits.handshake_timeout_s):
-                if not (begun := await self._first_byte(stream)):
+                try:
+                    begun = await stream.read_exactly(1)
+                except ConnectionError:  # closed before its first byte, so it was only a port check
                     return None
                 body = await read_frame_body(stream, self._limits.max_handshake_frame_bytes, begun)
                 probe_handler = self.probe_handler if is_peer_probe(body) else None
@@ -320,14 +291,6 @@ class InboundRegistry:
             self._unauthenticated -= 1
         return None
 
-    async def _first_byte(self, stream: Stream) -> bytes:
-        """Return the stream's first byte, or b"" if the connection was only a port check."""
-        try:
-            return await stream.read_exactly(1)
-        except ConnectionError:
-            self._counters.connections_silent += 1
-            return b""
-
     def _check_hello(self, hello: Hello) -> DqliteError | None:
         """Return the error for an outdated connection or one over the limit, or None."""
         live = self._live.get(hello.from_id)
@@ -343,20 +306,7 @@ class InboundRegistry:
             self._counters.connections_replaced += 1
             self._report_duplicate_member(hello, stream)
             self.disconnect(member_id)
-        connection = InboundConnection(
-            member_id,
-            hello.epoch,
-            stream,
-            dialed_address=hello.dialed_address,
-            version=hello.peer_info.protocol_version,
-            clock=self._clock,
-            own_id=hello.to_id,
-            limits=self._limits,
-            counters=self._counters,
-            handler=self._handler,
-            spawn=spawn,
-            batcher=self._batcher,
-        )
+        connection = InboundConnection(self._env, hello, stream, spawn)
         self._live[member_id] = connection
         is_removed = self._handler.is_removed(member_id)
         self._handshaker.send_welcome(stream, hello, is_removed=is_removed)

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 from dqlite_py.errors import (
@@ -19,17 +20,14 @@ from dqlite_py.errors import (
 from dqlite_py.peers.contract import (
     CANCEL_METHOD,
     FeatureVersion,
-    PeerHandler,
     PeerInfo,
-    TransportCounters,
-    TransportLimits,
 )
+from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
     FrameError,
     FrameKind,
     FrameSplitter,
-    SendBatcher,
     SendQueue,
     decode_error,
     decode_frame_body,
@@ -37,10 +35,10 @@ from dqlite_py.peers.frames import (
     encode_frame,
     encode_message,
 )
-from dqlite_py.peers.handshake import ConnectionEpoch, Handshaker, describe_peer_error
+from dqlite_py.peers.handshake import ConnectionEpoch, describe_peer_error
 from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.raft.messages import Message
-from dqlite_py.seams import Clock, Network, Random, Stream, TlsFailed, delay_to_next_multiple
+from dqlite_py.seams import Clock, Stream, TlsFailed, delay_to_next_multiple
 
 _CALL_OVERHEAD_BYTES = 64  # array, kind, call id and lengths around method and payload
 _MAX_REPORTED_REASONS = 16  # per peer, until it is connected again
@@ -125,7 +123,9 @@ class CallTable:
         self._calls.clear()
         for call in calls:
             self._abandon(call, ConnectionLost)
-        self._stop_timer()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _expire(self) -> None:
         self._timer = None
@@ -140,16 +140,12 @@ class CallTable:
         if not call.future.done():
             call.future.set_exception(unknown() if call.sent else PeerUnreachable())
 
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
 
 class OutboundPeer:
     """Maintains the outbound connection to one peer, and sends messages and RPCs over it.
 
     Args:
+        env: the state that all connections of the transport share.
         member_id: the peer's id.
         addresses: the peer's ``Network`` addresses, tried in rotation.
         incarnation: identifies this process in every handshake.
@@ -158,18 +154,10 @@ class OutboundPeer:
 
     def __init__(
         self,
+        env: TransportEnv,
         member_id: int,
         addresses: Sequence[str],
-        *,
-        network: Network,
-        handshaker: Handshaker,
         incarnation: bytes,
-        clock: Clock,
-        random: Random,
-        limits: TransportLimits,
-        counters: TransportCounters,
-        handler: PeerHandler,
-        batcher: SendBatcher,
         on_handshake: Callable[[int, PeerInfo], None],
     ) -> None:
         self.member_id = member_id
@@ -177,18 +165,18 @@ class OutboundPeer:
         self._version = 0  # of the peer protocol, on the last connection
         self._listed_addresses = tuple(addresses)
         self._fallback_addresses: tuple[str, ...] = ()
-        self._network = network
-        self._handshaker = handshaker
+        self._env = env
         self._incarnation = incarnation
-        self._clock = clock
-        self._random = random
-        self._limits = limits
-        self._counters = counters
-        self._handler = handler
+        self._clock = env.clock
+        self._limits = limits = env.limits
+        self._counters = env.counters
+        self._handler = env.handler
         self._on_handshake = on_handshake
-        self._calls = CallTable(clock, limits.max_calls_in_flight, limits.call_timeout_resolution_s)
-        self._peer_counters = counters.peers[member_id]
-        self._queue = SendQueue(limits, counters, member_id, batcher)
+        self._calls = CallTable(
+            env.clock, limits.max_calls_in_flight, limits.call_timeout_resolution_s
+        )
+        self._peer_counters = env.counters.peers[member_id]
+        self._queue = SendQueue(limits, env.counters, member_id, env.batcher)
         self._held_calls: list[tuple[PendingCall, bytes]] = []
         self._held_call_bytes = 0
         self._attempt = 0
@@ -269,7 +257,6 @@ class OutboundPeer:
         if not accepted:
             self._calls.discard(call)
             raise TooManyRequests
-        self._counters.calls_sent += 1
         return call
 
     def discard_call(self, call: PendingCall) -> None:
@@ -328,7 +315,7 @@ class OutboundPeer:
         try:
             async with asyncio.timeout(self._limits.handshake_timeout_s):
                 epoch = ConnectionEpoch(self._incarnation, self._attempt)
-                result = await self._handshaker.initiate(
+                result = await self._env.handshaker.initiate(
                     stream, self.member_id, epoch, self._address
                 )
             if result.is_dialer_removed:
@@ -345,7 +332,7 @@ class OutboundPeer:
         """Connect to the current address, and record whether a process listens there."""
         try:
             async with asyncio.timeout(self._limits.connect_timeout_s):
-                stream = await self._network.connect(self._address)
+                stream = await self._env.network.connect(self._address)
         except (TlsFailed, ConnectionResetError):
             self._accepted_at.add(self._address)
             raise
@@ -467,12 +454,10 @@ class OutboundPeer:
         self._calls.fail_all()
 
     async def _pause(self, backoff_s: float) -> None:
-        wait_s = backoff_s * (0.5 + self._random.random() / 2)
-        try:
+        wait_s = backoff_s * (0.5 + self._env.random.random() / 2)
+        with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self._skip_backoff.wait()
-        except TimeoutError:
-            return
 
     def _report_disconnected(self, reason: str) -> None:
         self._schedule_unreachable()

@@ -15,6 +15,7 @@ from dqlite_py.peers.contract import (
     TransportCounters,
     TransportLimits,
 )
+from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import SendBatcher
 from dqlite_py.peers.handshake import INCARNATION_BYTES, Handshaker
 from dqlite_py.peers.inbound import InboundRegistry
@@ -56,37 +57,21 @@ class PeerTransport:
         listen_addresses: Sequence[str] = (),
     ) -> None:
         assert len(secret) >= MIN_SECRET_BYTES, "the cluster secret is too short"
-        self._network = network
         self._identity = identity
-        self._clock = clock
-        self._random = random
-        self._limits = limits
-        self._handler = handler
         self._listen_addresses = [peer_url_to_address(address) for address in listen_addresses]
         self._incarnation = random.randbytes(INCARNATION_BYTES)
-        self._handshaker = Handshaker(identity, secret, random, limits.max_handshake_frame_bytes)
-        self._counters = TransportCounters()
-        self._batcher = SendBatcher()
-        self.flush = self._batcher.flush
-        """Write what ``send`` has queued now, instead of in the next event loop iteration."""
-        self._inbound = InboundRegistry(
-            self._handshaker,
-            limits,
-            self._counters,
-            handler,
-            self._batcher,
-            clock=clock,
-            admitted=self._on_admitted,
+        self.counters = TransportCounters()  # since the process started
+        handshaker = Handshaker(identity, secret, random, limits.max_handshake_frame_bytes)
+        self._env = TransportEnv(
+            network, clock, random, limits, handler, handshaker, self.counters, SendBatcher()
         )
+        self.flush = self._env.batcher.flush
+        """Write what ``send`` has queued now, instead of in the next event loop iteration."""
+        self._inbound = InboundRegistry(self._env, self._on_admitted)
         self._peers: dict[int, OutboundPeer] = {}
         self._peer_infos: dict[int, PeerInfo] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
-
-    @property
-    def counters(self) -> TransportCounters:
-        """The transport's counters since the process started."""
-        return self._counters
 
     async def run(self, listening: Callable[[], None] | None = None) -> None:
         """Listen and maintain the connections to all peers until cancelled; then close them.
@@ -94,7 +79,7 @@ class PeerTransport:
         ``listening`` is called once the listeners are open. Raises StartRefused if they cannot be
         opened. Calls that are pending at the end fail with ConnectionLost or PeerUnreachable.
         """
-        stop_listening = await self._network.listen(self._listen_addresses, self._accept)
+        stop_listening = await self._env.network.listen(self._listen_addresses, self._accept)
         async with asyncio.TaskGroup() as group:
             try:
                 self._group = group
@@ -136,7 +121,10 @@ class PeerTransport:
             if (peer := self._peers.get(member_id)) is not None:
                 peer.set_addresses(addresses)
                 continue
-            self._peers[member_id] = peer = self._make_peer(member_id, addresses)
+            peer = OutboundPeer(
+                self._env, member_id, addresses, self._incarnation, self._on_handshake
+            )
+            self._peers[member_id] = peer
             if (peer_info := self._peer_infos.get(member_id)) is not None:
                 peer.set_fallback_addresses(map(peer_url_to_address, peer_info.peer_urls))
             if self._group is not None:
@@ -155,7 +143,7 @@ class PeerTransport:
 
         Call this before ``run``.
         """
-        self._handshaker.former_secret = former_secret
+        self._env.handshaker.former_secret = former_secret
 
     def set_probe_handler(self, probe_handler: PeerProbeHandler) -> None:
         """Set the handler for probes from servers that are not members.
@@ -214,9 +202,9 @@ class PeerTransport:
         if peer is not None:
             peer.send(message, soon=soon)
         elif self._inbound.send(message):
-            self._counters.messages_sent += 1
+            self.counters.messages_sent += 1
         else:
-            self._counters.messages_dropped += 1
+            self.counters.messages_dropped += 1
 
     async def call(self, to: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Call ``method`` on another member and return its response.
@@ -237,22 +225,6 @@ class PeerTransport:
             raise
         finally:
             peer.discard_call(pending)
-
-    def _make_peer(self, member_id: int, addresses: Sequence[str]) -> OutboundPeer:
-        return OutboundPeer(
-            member_id,
-            addresses,
-            network=self._network,
-            handshaker=self._handshaker,
-            incarnation=self._incarnation,
-            clock=self._clock,
-            random=self._random,
-            limits=self._limits,
-            counters=self._counters,
-            handler=self._handler,
-            batcher=self._batcher,
-            on_handshake=self._on_handshake,
-        )
 
     def _start(self, peer: OutboundPeer) -> None:
         self._tasks[peer.member_id] = self._spawn(peer.run())

@@ -177,7 +177,7 @@ def test_unknown_extensions_are_ignored(words: object) -> None:
         async with running(two):
             await asyncio.sleep(0.01)
             stream = await net.node("member1").connect(address(2))
-            handshaker = one.transport._handshaker
+            handshaker = one.transport._env.handshaker
             with pytest.MonkeyPatch.context() as patch:
                 hello = Handshaker._hello_frame
 

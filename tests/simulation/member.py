@@ -372,7 +372,7 @@ class SimServer(SqlReplica):
             self.cluster,
             random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/m"),
         )
-        handler: Any = self.transport._handler
+        handler: Any = self.transport._env.handler
         deliver = handler.on_message
         loop = asyncio.get_running_loop()
         life = self.lives
