@@ -27,9 +27,8 @@ class BaseIndex:
 
     index: int
     last_write_index: int
-    entry_metadata: bytes = (
-        b""  # of entry ``last_write_index``, if known; persisted by ``ChecksumFile``
-    )
+    # The metadata of entry ``last_write_index``, if known; persisted by ``ChecksumFile``.
+    entry_metadata: bytes = b""
 
 
 def load(disk: Disk, path: str) -> BaseIndex | None:

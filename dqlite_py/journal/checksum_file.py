@@ -25,9 +25,8 @@ from dqlite_py.errors import classify_disk_error
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.seams import Disk, replace_file
 
-FORMAT_VERSION: Final = (
-    2  # the format of a data directory with these files; otherwise the same as format 1
-)
+# The format of a data directory with these files; otherwise the same as format 1.
+FORMAT_VERSION: Final = 2
 _FILE_HEADER: Final = struct.Struct("<4sI")
 _MAGIC: Final = b"DQPS"
 _BATCH: Final = struct.Struct("<IIQQI")
@@ -44,9 +43,8 @@ class ChecksumFile:
         self._disk = disk
         self._paths = path, f"{path}-copy"
         self.entry_metadata = b""  # of the base's last entry, as read by ``load``
-        self.repair_action = (
-            ""  # how ``load`` handled damage; empty if there was none, or only a crash
-        )
+        # How ``load`` handled damage; empty if there was none, or only a crash.
+        self.repair_action = ""
         self._end = 0  # offset of the next batch; 0 if the files must be rewritten
 
     def load(self, base: BaseIndex) -> array[int] | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -21,10 +21,15 @@ from dqlite_py.errors import (
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner, TransactionBudget, WriteJob
 from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
-from dqlite_py.sqlite.connections import open_unconfigured, translate_error, translate_open_error
-from dqlite_py.sqlite.open_connections import ConnectionFactory, OpenConnections
+from dqlite_py.sqlite.connections import (
+    open_configured,
+    open_unconfigured,
+    translate_error,
+    translate_open_error,
+)
+from dqlite_py.sqlite.open_connections import OpenConnections
 from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
-from dqlite_py.sqlite.readers import ReadCancellation
+from dqlite_py.sqlite.readers import ReadCancellation, ReaderPool
 from dqlite_py.sqlite.replacement import (
     LOCK_BYTE_OFFSET,
     ReplacementSource,
@@ -138,9 +143,8 @@ class Database:
         self._max_memory_frames = self._large_frames if overflow is not None else NO_LIMIT
         self._staged_frames = self.staged_batches = 0  # of an unfinished multi-part commit
         self._reader_count = 0
-        self._last_commit_start = WalPosition(
-            0, 0, 0
-        )  # the state that the latest commit was applied to
+        # The state that the latest commit was applied to.
+        self._last_commit_start = WalPosition(0, 0, 0)
         # For each page with a delta since the last checkpoint: the position its latest delta is
         # based on.
         self._deltas: dict[int, WalPosition] = {}
@@ -153,9 +157,8 @@ class Database:
         self._vfs.refuse_foreign_files(path)
         self._connections: OpenConnections | None = None
         self._replaying, self._is_dormant, self._closed = True, False, False
-        self._enforces_foreign_keys = (
-            False  # read from the first page whenever the connections are opened
-        )
+        # Read from the first page whenever the connections are opened.
+        self._enforces_foreign_keys = False
         self._transaction_start: WalPosition | None = None  # of the open interactive transaction
         self._pins = WalPins()
         self.budget: TransactionBudget | None = None  # applies to transactions that begin later
@@ -207,9 +210,8 @@ class Database:
         """End the replay, but open no connection until a write or ``ensure_connections``."""
         if self._connections is not None:
             raise InvariantBroken(detail="the database is open for SQL already")
-        self.checksums.invalidate(
-            self._wal.page_numbers
-        )  # an interrupted checkpoint may have torn these pages
+        # An interrupted checkpoint may have torn these pages.
+        self.checksums.invalidate(self._wal.page_numbers)
         self._replaying = False
         self._reader_count = readers
         self._is_dormant = True
@@ -264,20 +266,30 @@ class Database:
         try:
             _require_pages(self.path, self._file, self._wal, self._index)
             self._enforces_foreign_keys = enforces_foreign_keys(self._first_page())
-            opening = ConnectionFactory(
-                self.path,
-                self._vfs,
-                self._wal,
-                self._index,
-                self._clock,
-                writer_cache_kib=self._writer_cache_kib,
-                reader_cache_kib=self._reader_cache_kib,
-                foreign_keys=self._enforces_foreign_keys,
-            )
-            open_all = partial(opening.open, self._reader_count, self._max_memory_frames)
-            self._connections = STATEMENT_SUPERVISOR.retry_on_oom(open_all)
+            self._connections = STATEMENT_SUPERVISOR.retry_on_oom(self._connect_all)
         except apsw.Error as error:
             raise translate_open_error(error, self.path) from error
+
+    def _connect_all(self) -> OpenConnections:
+        """Open the writer and all readers, or none of them. Raises apsw.Error."""
+        path, clock = self.path, self._clock
+        configure = partial(open_configured, foreign_keys=self._enforces_foreign_keys)
+        with ExitStack() as cleanup:
+
+            def connect(cache_kib: int, *, query_only: bool) -> apsw.Connection:
+                connection = configure(self._vfs, path, cache_kib=cache_kib, query_only=query_only)
+                cleanup.callback(connection.close)
+                return connection
+
+            reader = partial(connect, self._reader_cache_kib, query_only=True)
+            writer = connect(self._writer_cache_kib, query_only=False)
+            runner = BatchRunner(writer, self._wal, self._index, path, self._max_memory_frames)
+            readers = ReaderPool([reader() for _ in range(self._reader_count)], clock, path)
+            connections = OpenConnections(
+                writer, runner, readers, ReaderPool([reader()], clock, path)
+            )
+            cleanup.pop_all()
+            return connections
 
     def _first_page(self) -> bytes:
         """Return the current first page, verified. Raises apsw.Error.

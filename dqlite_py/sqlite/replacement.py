@@ -16,9 +16,8 @@ ReplacementSource: TypeAlias = Callable[[int], Iterable[bytes]]
 The file must use UTF-8, incremental vacuum and the page size of the database that it replaces.
 """
 
-LOCK_BYTE_OFFSET: Final = (
-    1 << 30
-)  # SQLite never writes the page at this offset (file format, section 1.4)
+# SQLite never writes the page at this offset (file format, section 1.4).
+LOCK_BYTE_OFFSET: Final = 1 << 30
 _CHUNK_BYTES: Final = 256 << 10
 # Fields of the database header. Source: SQLite database file format, section 1.3.
 _JOURNAL_FORMAT, _SCHEMA_COOKIE, _VACUUM_MODE = slice(18, 20), slice(40, 44), slice(64, 68)

@@ -72,9 +72,8 @@ class PageChecksums:
         self._page_being_written = 0  # 0 if there is none
         self._unreliable: set[int] = set()  # invalidated pages that have not been written since
         self._unsynced: list[int] = []  # pages written since the file was last synced
-        self.unsaved_pages: set[int] = (
-            set()
-        )  # pages whose checksums changed since they were last stored
+        # Pages whose checksums changed since they were last stored.
+        self.unsaved_pages: set[int] = set()
 
     def attach_to_file(self, file: apsw.VFSFile) -> None:
         """Wrap the methods of ``file`` to verify the pages read and checksum the pages written.

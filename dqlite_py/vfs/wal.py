@@ -112,22 +112,19 @@ class VirtualWal:
         # FullError.
         self.budget_check: Callable[[int], None] | None = None
         self.overflow_frames = 0  # frames whose pages are in the overflow files
-        self.recovery_count = (
-            0  # how often SQLite rebuilt the wal-index from the frames; should stay 0
-        )
+        # How often SQLite rebuilt the wal-index from the frames; should stay 0.
+        self.recovery_count = 0
         self._recovery_headers: list[bytes] | None = None
         self._overflow = overflow
         self._overflow_start = 0  # the offset of frame 0 in the overflow, in pages
         # The last frame of each page among the first ``_newest_end``.
         self._newest: dict[int, int] = {}
         self._newest_end = 0
-        self.superseded_frames = (
-            0  # frames whose pages were freed because later frames replace them
-        )
+        # Frames whose pages were freed because later frames replace them.
+        self.superseded_frames = 0
         self.pruned_up_to = 0  # frames before this index were scanned for superseded pages
-        self._latest_at_prune: dict[
-            int, int
-        ] = {}  # the last frame of each page before ``pruned_up_to``
+        # The last frame of each page before ``pruned_up_to``.
+        self._latest_at_prune: dict[int, int] = {}
 
     def truncate_frames(self, frames: int) -> None:
         """Remove all frames after the first ``frames``. The caller holds WAL_WRITE_LOCK."""

@@ -17,9 +17,8 @@ from dqlite_py.sqlite.user import django_functions
 from dqlite_py.sqlite.user.authorizer import Authorizer
 
 SQL_VALUE_TYPES: Final = (int, float, str, bytes, type(None))
-FunctionInstaller = Callable[
-    [apsw.Connection, bool], None
-]  # installs if the flag is true, otherwise removes
+# Installs if the flag is true, otherwise removes.
+FunctionInstaller = Callable[[apsw.Connection, bool], None]
 
 
 def _require_value(value: object) -> None:

@@ -185,33 +185,12 @@ class Authorizer:
     separately, by USER_STATEMENT_FLAG.
     """
 
-    __slots__ = (
-        "_access_cache",
-        "_internal_calls",
-        "_log",
-        "_parameters",
-        "_schema",
-        "_writes",
-        "allows_savepoints",
-        "call_count",
-        "denial_reason",
-        "enabled",
-        "inline_limits",
-        "limits",
-        "schema_token",
-        "should_stop",
-        "sql",
-        "state",
-        "table_access",
-    )
-
     def __init__(self, connection: apsw.Connection) -> None:
         self._internal_calls = 0  # authorizer calls for the server's statements
         # Call this only while ``enabled`` is false.
         self.schema_token = SchemaIdentity(connection, lambda: self._internal_calls).token
-        self._access_cache: dict[
-            str, TableAccess
-        ] = {}  # by statement text, most recently used last
+        # By statement text, most recently used last.
+        self._access_cache: dict[str, TableAccess] = {}
         self.table_access = TableAccess()  # of the running or the last statement
         self._schema = SchemaCache(self.schema_token)
         self._parameters: Any = ()

@@ -45,9 +45,8 @@ class BTree(NamedTuple):
 
     schema_row: SchemaRow
     fields: tuple[str, ...]  # the type and default of each field, as in a column definition
-    key_ordering: tuple[
-        str, ...
-    ]  # the collation and direction of each key field; empty with a rowid
+    # The collation and direction of each key field; empty with a rowid.
+    key_ordering: tuple[str, ...]
     ends_with_rowid: bool = False  # true for an index of a rowid table
 
     @property

@@ -28,9 +28,8 @@ MIN_RETENTION_BYTES: Final = 1 << 20
 CHUNK_BYTES: Final = 32 << 10
 MAX_CHANGE_BYTES: Final = 16 << 20  # for a larger row, only the table's name is recorded
 MAX_STATEMENT_CHANGE_BYTES: Final = 32 << 20  # the same limit for all changes of one statement
-HAS_PREUPDATE_HOOK: Final = hasattr(
-    apsw.Connection, "preupdate_hook"
-)  # depends on how SQLite was built
+# The preupdate hook is a compile-time option of SQLite.
+HAS_PREUPDATE_HOOK: Final = hasattr(apsw.Connection, "preupdate_hook")
 
 Row: TypeAlias = tuple[Any, ...]
 InternalStatementScope: TypeAlias = Callable[[], AbstractContextManager[None]]
@@ -81,16 +80,6 @@ _COMPUTED, _STORED = 2, 3  # virtual and stored generated columns, as `hidden` i
 class LoggedTable:
     """A user table, with the columns that the change log records for its rows."""
 
-    __slots__ = (
-        "columns",
-        "has_key",
-        "has_virtual_columns",
-        "name",
-        "number",
-        "pick_values",
-        "rowid_name",
-    )
-
     def __init__(
         self, name: str, columns: Sequence[tuple[str, int, int]], *, without_rowid: bool
     ) -> None:
@@ -104,9 +93,8 @@ class LoggedTable:
         has_key = without_rowid or any(key for _, _, key in columns)
         taken = {column.lower() for column, _, _ in columns}
         free = [word for word in _ROWIDS if word not in taken]
-        self.rowid_name = (
-            "" if without_rowid or not free else free[0]
-        )  # an alias that no column shadows
+        # An alias that no column shadows.
+        self.rowid_name = "" if without_rowid or not free else free[0]
         self.has_key = has_key or not free
         if not self.has_key:
             self.columns.insert(0, self.rowid_name)
@@ -174,9 +162,8 @@ class ChangeLog:
         self._size_bytes = 0
         self.grown_bytes = 0  # how much the log has enlarged the database in this transaction
         self._reread: set[str] = set()  # tables whose further row changes are not recorded
-        self._blob: tuple[LoggedTable, int, Row] | None = (
-            None  # the row before an incremental blob write
-        )
+        # The row before an incremental blob write.
+        self._blob: tuple[LoggedTable, int, Row] | None = None
         # For tables with virtual columns: the rowids that the current statement has changed, and
         # whether each row existed before.
         self._touched: dict[str, dict[int, bool]] = {}

@@ -25,9 +25,8 @@ class ConnectionState(NamedTuple):
     changes: int = 0
     total_changes: int = 0
     data_version: int = 0
-    is_legacy_client: bool = (
-        False  # the client sends no state and expects foreign keys to be enforced
-    )
+    # The client sends no state and expects foreign keys to be enforced.
+    is_legacy_client: bool = False
     qualify_columns: bool = False  # result columns that come from a table are named table.column
 
 
@@ -38,9 +37,8 @@ BOOLEAN_PRAGMAS = ConnectionState._fields[1:4]  # pragmas that are off unless a 
 _COUNTER: Final = "_dqlite_counter"
 _COUNT: Final = f"""WITH RECURSIVE rows(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM rows)
     INSERT INTO {_COUNTER} SELECT n FROM rows LIMIT ?"""  # noqa: S608
-_MAX_SEEDED_CHANGES: Final = (
-    1009  # inserting this many rows takes a millisecond; unlikely as a real count
-)
+# Inserting this many rows takes a millisecond; unlikely as a real count.
+_MAX_SEEDED_CHANGES: Final = 1009
 
 
 class _Counter:

@@ -250,9 +250,8 @@ def _text_functions(connection: apsw.Connection) -> dict[str, Callable[..., Any]
     def checked(chars: int, *parts: str) -> int:
         width = 1 if all(map(str.isascii, parts)) else _WIDEST_CHARACTER_BYTES
         is_too_long = chars > connection.limit(apsw.SQLITE_LIMIT_LENGTH)
-        if (
-            is_too_long or chars * width > STATEMENT_SUPERVISOR.max_row_bytes
-        ):  # Python's copy counts too
+        # Python's copy counts too.
+        if is_too_long or chars * width > STATEMENT_SUPERVISOR.max_row_bytes:
             raise apsw.TooBigError("string or blob too big")
         return max(0, chars)
 

@@ -123,9 +123,8 @@ class CostlyCalls:
     __slots__ = ("_calls", "_names")
 
     def __init__(self, sql: str) -> None:
-        self._calls: set[tuple[str, ConstantOperand | None]] = (
-            set()
-        )  # None: the argument is computed
+        # None: the argument is computed.
+        self._calls: set[tuple[str, ConstantOperand | None]] = set()
         self._names: dict[int, str] = {}
         tokens = tokenize(sql)
         numbering = ParameterNumbering()

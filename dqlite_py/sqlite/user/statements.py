@@ -171,9 +171,8 @@ class StatementRunner:
         self._is_late = is_late
         self.remaining_result_bytes = max_result_bytes
         self._wrote_only_ordinary_tables: bool | None = None  # None until something is written
-        self._number = self._authorizer_calls = (
-            0  # the call count is that at the start of the statement
-        )
+        # The call count is that at the start of the statement.
+        self._number = self._authorizer_calls = 0
         self._prefix_chars = 0  # characters that a rewrite inserted before the statement
         self._late = self._defers_keys = False
         self._is_schema_fresh = False  # the authorizer's cached schema is current
@@ -340,18 +339,16 @@ class StatementRunner:
         """Raise StatementError if the statement must not even be compiled."""
         if STATEMENT_SUPERVISOR.is_preempting:
             raise self._out_of_memory()
-        if (
-            len(sql) > _LONG_TEXT_CHARACTERS and self._should_stop()
-        ):  # this call waits for a time slice
+        # ``_should_stop`` also waits for a time slice.
+        if len(sql) > _LONG_TEXT_CHARACTERS and self._should_stop():
             raise apsw.InterruptError("interrupted")
         if not self._is_schema_fresh:
             self._authorizer.refresh_schema(self._connection)
             self._is_schema_fresh = True
         if is_too_deep(sql):
             raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
-        too_deep = (
-            self._authorizer.limits.too_deep_objects
-        )  # only an earlier release can have created these
+        # Only an earlier release can have created these.
+        too_deep = self._authorizer.limits.too_deep_objects
         if too_deep and not _DROPS_ANY.match(sql) and mentions_any_name(sql, too_deep):
             raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
 

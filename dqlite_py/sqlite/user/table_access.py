@@ -7,6 +7,7 @@ work of virtual tables, and SQLite's own tables. A schema change counts as a wri
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 import apsw
@@ -18,9 +19,8 @@ TableSet: TypeAlias = frozenset[str] | None
 
 NO_TABLES: Final[frozenset[str]] = frozenset()
 SCHEMA_TABLE: Final = "sqlite_schema"
-MAX_CACHED_STATEMENTS: Final = (
-    256  # more than apsw caches; SQLite does not authorize a cached statement again
-)
+# More than apsw caches; SQLite does not authorize a cached statement again.
+MAX_CACHED_STATEMENTS: Final = 256
 _SCHEMAS: Final = ("sqlite_master", SCHEMA_TABLE)
 _WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _NO_TABLE_ACCESS: Final = (
@@ -55,37 +55,23 @@ def tables_overlap(first: TableSet, second: TableSet) -> bool:
     return bool(first) if second is None else not first.isdisjoint(second)
 
 
+@dataclass(slots=True, eq=False)
 class TableAccess:
     """The tables that one statement may read and write, collected while SQLite compiles it."""
 
-    __slots__ = (
-        "_has_records",
-        "changes_schema",
-        "costly_calls",
-        "evaluates_any_table",
-        "is_analyzed",
-        "is_final",
-        "is_savepoint",
-        "needs_leader",
-        "object_names",
-        "read_tables",
-        "schema_token",
-        "written_tables",
-    )
-
-    def __init__(self) -> None:
-        self.read_tables: TableSet = NO_TABLES
-        self.written_tables: TableSet = NO_TABLES
-        self.needs_leader = False  # it uses an index that another SQLite version has built
-        self._has_records = self.is_final = False
-        self.is_savepoint = False  # it creates, releases or rolls back to a savepoint
-        self.changes_schema = False
-        # The facts from which ``connection_limits`` derives the statement's limits.
-        self.object_names: set[str] = set()  # tables, views and triggers, in lower case
-        self.evaluates_any_table = False  # it may compute indexes or columns of unnamed tables
-        self.costly_calls: CostlyCalls | None = None
-        self.is_analyzed = False  # ``costly_calls`` is known
-        self.schema_token: int | None = None  # of the schema for which ``object_names`` is complete
+    read_tables: TableSet = NO_TABLES
+    written_tables: TableSet = NO_TABLES
+    needs_leader: bool = False  # it uses an index that another SQLite version has built
+    _has_records: bool = False
+    is_final: bool = False
+    is_savepoint: bool = False  # it creates, releases or rolls back to a savepoint
+    changes_schema: bool = False
+    # The facts from which ``connection_limits`` derives the statement's limits.
+    object_names: set[str] = field(default_factory=set)  # tables, views and triggers, in lower case
+    evaluates_any_table: bool = False  # it may compute indexes or columns of unnamed tables
+    costly_calls: CostlyCalls | None = None
+    is_analyzed: bool = False  # ``costly_calls`` is known
+    schema_token: int | None = None  # of the schema for which ``object_names`` is complete
 
     def record(
         self, operation: int, first: str, second: str = "", source: str | None = None

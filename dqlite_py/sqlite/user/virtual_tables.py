@@ -41,9 +41,8 @@ class TableScanRequest:
     end_key: bytes | None  # exclusive; None for no upper bound
     columns: frozenset[str]  # including indexes; other columns may be NULL
     index_name: str  # the index to use; empty for none
-    index_constraints: tuple[
-        tuple[str, Value], ...
-    ]  # (operator, value) pairs on the indexed expression
+    # (operator, value) pairs on the indexed expression.
+    index_constraints: tuple[tuple[str, Value], ...]
 
 
 class VirtualTableSource(Protocol):
