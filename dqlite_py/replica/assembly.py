@@ -30,7 +30,6 @@ from dqlite_py.replica.consensus.ticker import RaftTicker
 from dqlite_py.replica.contract import PrimaryStateMachine, StateMachine
 from dqlite_py.replica.copy import page_reuse
 from dqlite_py.replica.copy.export import DatabaseExporter
-from dqlite_py.replica.copy.log_retention import CatchUpRetention
 from dqlite_py.replica.copy.repair import FileRepairer, RepairSource
 from dqlite_py.replica.copy.scrubber import PageScrubber
 from dqlite_py.replica.copy.snapshot_receiver import SnapshotInstaller, SnapshotReceiver
@@ -64,9 +63,8 @@ def _ignore(_event: str, _fields: dict[str, Any]) -> None:
     """Discard a log event. This is the default logger."""
 
 
-def _no_machine(
-    record: DatabaseRecord,
-) -> StateMachine:  # pragma: no cover - tested on real servers
+# Not covered: tested on real servers.
+def _no_machine(record: DatabaseRecord) -> StateMachine:  # pragma: no cover
     """Raise InvariantBroken: the default when no state machine is configured for user databases."""
     raise InvariantBroken(detail=f"nothing here knows what to do with database {record.name}")
 
@@ -205,7 +203,7 @@ class ReplicaComponents:
         env, settings, raft = self.env, self.settings, self.raft
         self.unreachable_peers = UnreachablePeers(env)
         self.peer_events = PeerEventHandler(
-            env, raft, self.driver, self.unreachable_peers, settings.extra_peer_urls
+            env, self.driver, self.unreachable_peers, settings.extra_peer_urls
         )
         identity = PeerIdentity(
             self.cluster_id,
@@ -239,11 +237,9 @@ class ReplicaComponents:
             self.cluster_time.read, env.limits.downgrade_window_s, self.catalog_history.latest
         )
         self.leadership = leadership = Leadership(
-            env, raft, driver, self.databases, self.read_barrier, self.peer_view, self.space_ledger
+            env, driver, self.databases, self.read_barrier, self.peer_view, self.space_ledger
         )
-        self.router = LeaderRouter(
-            env, raft, leadership, driver, transport, machine, self.read_barrier
-        )
+        self.router = LeaderRouter(env, leadership, driver, transport, machine, self.read_barrier)
         self.membership = MembershipChanger(env, raft, driver, leadership, transport)
         leadership.add_listener(self.membership)
         self.member_calls = MembershipCalls(
@@ -262,35 +258,24 @@ class ReplicaComponents:
         )
 
     def _build_copying(self) -> None:
-        env, raft, storage, databases = self.env, self.raft, self.storage, self.databases
+        env, storage, databases = self.env, self.storage, self.databases
         driver, transport, membership = self.driver, self.transport, self.membership
         changes, checkpointer, leadership = self.state_changes, self.checkpointer, self.leadership
         self.exporter = DatabaseExporter(env, databases, storage, checkpointer)
-        catch_ups = CatchUpRetention(raft, transport, env.clock)
         self.snapshot_sender = SnapshotSender(
-            env, databases, checkpointer, storage, driver, transport, membership, catch_ups
+            env, databases, checkpointer, driver, transport, membership
         )
         self.snapshot_receiver = SnapshotReceiver(env, databases)
         self.installer = SnapshotInstaller(
             env, self.snapshot_receiver, databases, checkpointer, self.applier, changes, leadership
         )
         self.repairer = FileRepairer(
-            env,
-            raft,
-            storage,
-            databases,
-            self.applier,
-            changes,
-            checkpointer,
-            leadership,
-            membership,
-            driver,
-            transport,
+            env, databases, self.applier, checkpointer, membership, driver, transport
         )
         self.repair_source = RepairSource(env, databases, self.exporter)
         self.scrubber = PageScrubber(env, databases, changes, checkpointer)
         self.user_databases = UserDatabases(
-            env, raft, databases, leadership, driver, self.router, storage, self.exporter
+            env, databases, leadership, driver, self.router, self.exporter
         )
 
     def _build_periodic_checks(self) -> None:
@@ -306,7 +291,6 @@ class ReplicaComponents:
         )
         self._full_disk_handoff = FullDiskHandoff(
             env,
-            raft,
             self.driver,
             self.checkpointer,
             self.databases,

@@ -37,25 +37,6 @@ class SqlConnection(Protocol):
         """Execute a statement that returns no rows once for each set of bindings."""
 
 
-class ReplicatedCommand(Protocol):
-    """The properties of a write command that the replica needs; the rest is opaque to it."""
-
-    @property
-    def size_bytes(self) -> int:
-        """The serialized size of the command, which counts against queue and batch limits."""
-
-    @property
-    def is_leader_bound(self) -> bool:
-        """Whether the command is valid only under the current leader and must not be forwarded."""
-
-    @property
-    def is_maintenance_step(self) -> bool:
-        """Whether the command is one step of a long maintenance job, such as a compaction.
-
-        Each such step gets its own log entry.
-        """
-
-
 class WriteIntent(Protocol):
     """Describes a database's running transaction to its ``WriteBudget``. Writer thread only."""
 
@@ -340,6 +321,13 @@ class ReplicaPort(Protocol):
         A follower forwards the command, and also waits until it has applied the entry itself.
         Raises ``RequestRefused`` if the command had no effect, or ``OutcomeUnknown``. A command
         that may have taken effect is never retried.
+
+        The command is opaque to the replica, except for three attributes:
+
+        - ``size_bytes``: its serialized size, which counts against queue and batch limits.
+        - ``is_leader_bound``: it is valid only under the current leader and is never forwarded.
+        - ``is_maintenance_step``: it is one step of a long job, such as a compaction, and gets its
+          own log entry.
         """
 
     def read_barrier(self) -> Awaitable[None]:

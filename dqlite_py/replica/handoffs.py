@@ -30,7 +30,6 @@ class FullDiskHandoff:
     def __init__(
         self,
         env: ReplicaEnv,
-        raft: RawNode,
         driver: RaftDriver,
         checkpointer: Checkpointer,
         databases: DatabaseSet,
@@ -39,7 +38,6 @@ class FullDiskHandoff:
     ) -> None:
         """``reports`` returns the latest free-space report of each member."""
         self._env = env
-        self._raft = raft
         self._driver = driver
         self._reports = reports
         self._checkpointer = checkpointer
@@ -49,7 +47,7 @@ class FullDiskHandoff:
 
     def transfer_if_blocked(self) -> None:
         """Start a leadership transfer if it may help. Call this every tick."""
-        raft = self._raft
+        raft = self._driver.raft
         if raft.role is not Role.LEADER:
             return
         is_blocked = self._checkpointer.lacks_space and not self._databases.wal_capacity.is_set()

@@ -13,13 +13,11 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from dqlite_py.errors import CorruptFile, Fatal, NoLeader, ReadInterrupted
-from dqlite_py.peers.contract import PeerProbeHandler
 from dqlite_py.raft import Entry
 from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from dqlite_py.replica.contract import (
     DatabaseCopy,
-    LeadershipListener,
     Member,
     ReplicaStatus,
     SqlConnection,
@@ -54,6 +52,7 @@ class Replica:
 
     def __init__(self, components: ReplicaComponents) -> None:
         self._components = components
+        self.member_id, self.cluster_id = components.member_id, components.cluster_id
         self.stats = ReplicaStats(components)
         self.databases = components.user_databases
         self.peer_url_publisher = components.addresses
@@ -67,6 +66,9 @@ class Replica:
         self.promote_member = components.member_calls.promote_member
         self.update_member = components.member_calls.update_member
         self.transfer_leadership = components.member_calls.transfer_leadership
+        self.add_leadership_listener = components.leadership.add_listener
+        self.serve_peer_probes = components.transport.set_probe_handler
+        self.members_older_than = components.peer_view.members_older_than
         self.why_not_ready = components.peer_view.why_not_ready
         self._applied = components.applied
         self._learner_cache: tuple[Catalog | None, bool] = None, True
@@ -122,15 +124,6 @@ class Replica:
         await self._components.state_changes.self_removed.wait()
 
     # --- identity and status ----------------------------------------------------------------------
-    @property
-    def member_id(self) -> int:
-        """This member's id."""
-        return self._components.member_id
-
-    @property
-    def cluster_id(self) -> int:
-        """The cluster's id."""
-        return self._components.cluster_id
 
     @property
     def branch_origin(self) -> tuple[int, int]:
@@ -249,10 +242,6 @@ class Replica:
         """
         return self._components.peer_view.common_protocol_version()
 
-    def members_older_than(self, version: int) -> list[Member]:
-        """Return the other members that are not known to support this peer protocol version."""
-        return self._components.peer_view.members_older_than(version)
-
     def space_report(self) -> SpaceReport:
         """Measure and return this member's free disk space. Raises DiskFailed."""
         return self._components.measure_space()
@@ -276,10 +265,6 @@ class Replica:
         if shortage is not None:
             raise disk_full_error(shortage)
 
-    def add_leadership_listener(self, listener: LeadershipListener) -> None:
-        """Add a leadership listener. It is notified immediately if this member already leads."""
-        self._components.leadership.add_listener(listener)
-
     # --- peer calls -------------------------------------------------------------------------------
     async def call_member(
         self, member_id: int, method: str, payload: bytes, timeout_s: float
@@ -288,10 +273,6 @@ class Replica:
         if member_id == self.member_id:
             return await self._components.router.call_local(method, payload)
         return await self._components.transport.call(member_id, method, payload, timeout_s)
-
-    def serve_peer_probes(self, handler: PeerProbeHandler) -> None:
-        """Set the handler for probes on the peer port from servers that are not members."""
-        self._components.transport.set_probe_handler(handler)
 
     # --- reads ------------------------------------------------------------------------------
     async def _primary(self) -> HostedDatabase:

@@ -62,16 +62,15 @@ async def recover_state(
             reason=f"{datadir.path} has an identity but no manifest: it is damaged; restore it "
             "or remove it and join again"
         )
-    loaded = manifest
     catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
     storage = await log_worker.run(
-        lambda: RaftStorage.open(disk, datadir.raft_path, loaded, storage_limits, create=False)
+        lambda: RaftStorage.open(disk, datadir.raft_path, manifest, storage_limits, create=False)
     )
     databases = DatabaseSet(seams, datadir, files, limits, storage.reserve)
     databases.generation = manifest.generation
-    await files.run(lambda: _sync_directories(seams, datadir, loaded.generation))
-    await files.run(lambda: _remove_leftovers(seams, datadir, loaded.generation))
-    await files.run(lambda: _remove_dropped(seams, datadir, loaded, catalog))
+    await files.run(lambda: _sync_directories(seams, datadir, manifest.generation))
+    await files.run(lambda: _remove_leftovers(seams, datadir, manifest.generation))
+    await files.run(lambda: _remove_dropped(seams, datadir, manifest, catalog))
     commit = storage.initial_state()[0].commit
     servers = sum(not member.is_witness for member in catalog.members)
     for record in catalog.databases:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dqlite_py.peers.contract import PeerCounters
 from dqlite_py.replica.assembly import ReplicaComponents
-from dqlite_py.replica.core.counters import ReplicaCounters
 
 
 class ReplicaStats:
@@ -12,11 +11,9 @@ class ReplicaStats:
 
     def __init__(self, components: ReplicaComponents) -> None:
         self._components = components
-
-    @property
-    def counters(self) -> ReplicaCounters:
-        """The totals that the replica's components have counted since the start."""
-        return self._components.counters
+        self.counters = components.counters
+        self.connected_peers = components.transport.connected_peers
+        self.recommended_election_timeouts_ms = components.peer_latency.recommended_timeouts_ms
 
     @property
     def leader_changes_seen(self) -> int:
@@ -57,11 +54,3 @@ class ReplicaStats:
             member_id: counters[member_id]
             for member_id in sorted(self._components.transport.peer_ids())
         }
-
-    def recommended_election_timeouts_ms(self) -> dict[int, int]:
-        """Return the election timeout that each peer's RTT requires; 0 if no change is needed."""
-        return self._components.peer_latency.recommended_timeouts_ms()
-
-    def connected_peers(self) -> frozenset[int]:
-        """Return the ids of the peers to which this member is connected."""
-        return self._components.transport.connected_peers()

@@ -28,8 +28,6 @@ from dqlite_py.errors import (
     TooManyDatabases,
 )
 from dqlite_py.journal.datadir import EXPORT_DIRECTORY
-from dqlite_py.journal.raft_storage import RaftStorage
-from dqlite_py.raft import RawNode
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy, DatabaseStatus, SqlConnection, StateMachine
 from dqlite_py.replica.copy.export import DatabaseExporter
@@ -131,21 +129,17 @@ class UserDatabases:
     def __init__(
         self,
         env: ReplicaEnv,
-        raft: RawNode,
         databases: DatabaseSet,
         leadership: Leadership,
         driver: RaftDriver,
         router: LeaderRouter,
-        storage: RaftStorage,
         exporter: DatabaseExporter,
     ) -> None:
         self._env = env
-        self._raft = raft
         self._databases = databases
         self._leadership = leadership
         self._driver = driver
         self._router = router
-        self._storage = storage
         self._exporter = exporter
         # Spools have their own thread, so that they cannot delay checkpoints and snapshots.
         self._spool_files = FileWorker(env.workers.create_worker("sql-files"), EXPORT_DIRECTORY)
@@ -215,7 +209,7 @@ class UserDatabases:
     async def _call_leader(self, method: str, request: Any) -> None:
         timeout_s = self._env.limits.request_timeout_s
         response = await self._router.call_leader(method, msgpack.packb(request), timeout_s)
-        await self._wait_applied(msgpack.unpackb(response))
+        await self._env.applied.wait_within(msgpack.unpackb(response), timeout_s)
 
     async def _call_leader_if_supported(self, method: str, request: Any) -> bool:
         """Like ``_call_leader``, but return False if the leader's release lacks the call."""
@@ -226,13 +220,6 @@ class UserDatabases:
                 raise
             return False
         return True
-
-    async def _wait_applied(self, index: int) -> None:
-        try:
-            async with asyncio.timeout(self._env.limits.request_timeout_s):
-                await self._env.applied.wait(index)
-        except TimeoutError:
-            raise RequestTimeout from None
 
     async def _serve_create(self, payload: bytes, *, foreign_keys: bool = False) -> bytes:
         name, quota_bytes = msgpack.unpackb(payload)
@@ -261,8 +248,7 @@ class UserDatabases:
                 if self._leadership.pipeline_of(hosted) is not pipeline:  # pragma: no cover
                     raise NotLeader  # a repair is replacing the file, and with it the pipeline
                 if if_unwritten and hosted.visible_write_index > hosted.record.creation_index:
-                    unchanged: bytes = msgpack.packb(self._env.applied.index)
-                    return unchanged
+                    return bytes(msgpack.packb(self._env.applied.index))
                 return await self._commit(entries.encode_drop(hosted.record.creation_index))
             finally:
                 if self._proposed == before:  # pragma: no cover - concurrent drop
@@ -286,7 +272,7 @@ class UserDatabases:
         needed then.
         """
         while True:
-            if self._env.applied.index >= index or self._raft.term != term:
+            if self._env.applied.index >= index or self._driver.raft.term != term:
                 return open_gate()
             await asyncio.sleep(self._env.limits.tick_interval_s)
 
@@ -301,13 +287,14 @@ class UserDatabases:
         """Wait until the last proposed catalog change is applied. Raises NotLeader."""
         term, index = self._proposed
         if term and term == self._leadership.term:
-            await self._wait_applied(index)  # its caller may have been cancelled
+            # The caller of that change may have been cancelled.
+            await self._env.applied.wait_within(index, self._env.limits.request_timeout_s)
         if not self._leadership.term:
             raise NotLeader
 
     async def _commit(self, data: bytes) -> bytes:
         """Propose an entry, wait until it is applied locally, and return its serialized index."""
-        term, storage = self._leadership.term, self._storage
+        term, storage = self._leadership.term, self._driver.storage
         index = self._driver.propose(term, data) if term else None
         self._driver.schedule_outputs()
         if index is None:  # pragma: no cover - leadership change race
@@ -328,8 +315,7 @@ class UserDatabases:
                     raise LeaderChanged
         except TimeoutError:
             raise RequestTimeout from None
-        packed: bytes = msgpack.packb(index)
-        return packed
+        return bytes(msgpack.packb(index))
 
     # --- writing and reading ----------------------------------------------------------------
     def submit(self, name: str, command: Any, size_bytes: int) -> Awaitable[Any]:
@@ -450,11 +436,12 @@ class UserDatabases:
 
     def new_spool(self) -> ResultSpool:
         """Return a temporary file for a query result that may be large. The caller closes it."""
-        return self._exporter.new_spool(self._spool_files)
+        path = self._exporter.new_temporary_path()
+        return ResultSpool(self._env.disk, path, self._spool_files, self._env.tasks.spawn)
 
     def new_scratch_directory(self) -> ScratchDirectory:
         """Return temporary files and a worker thread for one long job; the caller closes them."""
-        disk, path = self._exporter.temporary_directory()
+        disk, path = self._env.disk, self._exporter.new_temporary_path()
         return ScratchDirectory(
             disk, path, self._env.workers.create_worker("scratch"), self._env.tasks.spawn
         )

@@ -119,9 +119,8 @@ class WitnessRetention:
     def __init__(self, limits: WitnessLogLimits) -> None:
         self._limits = limits
         self._match_indexes: dict[int, int] = {}  # the last log index of each server
-        self._size_samples: deque[tuple[int, int]] = (
-            deque()
-        )  # an index, and the bytes written up to it
+        # An index, and the bytes written up to it.
+        self._size_samples: deque[tuple[int, int]] = deque()
 
     def update_match_indexes(self, match_indexes: Mapping[int, int]) -> None:
         """Record the servers' match indexes from the leader, which sends 0 where it has none.
@@ -232,13 +231,11 @@ async def open_witness_log(
             reason=f"{datadir.path} has an identity but no manifest: it is damaged; remove this "
             "witness from the cluster, empty the directory and join again"
         )
-    loaded = manifest
     limits = replace(limits, reserve_bytes=min(limits.reserve_bytes, _RESERVE_BYTES_MAX))
 
-    def read() -> RaftStorage:
-        return RaftStorage.open(seams.disk, datadir.raft_path, loaded, limits, create=False)
-
-    return manifest, await log_worker.run(read)
+    return manifest, await log_worker.run(
+        lambda: RaftStorage.open(seams.disk, datadir.raft_path, manifest, limits, create=False)
+    )
 
 
 class Witness:
@@ -260,7 +257,7 @@ class Witness:
         assert datadir.identity is not None
         self.member_id, self.cluster_id = datadir.identity.member_id, datadir.identity.cluster_id
         self._settings, self.storage = settings, storage
-        self._start = manifest.index  # the log is trimmed up to this index
+        self.log_start = manifest.index  # the log is trimmed up to this index
         catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
         self.history = CatalogHistory(CatalogVersion(manifest.index, manifest.conf_state, catalog))
         self.retention = WitnessRetention(settings.log_limits)
@@ -307,7 +304,7 @@ class Witness:
         self._log_preallocator = LogPreallocator(env, self.storage)
         self._unreachable_peers = UnreachablePeers(env)
         self._peer_events = PeerEventHandler(
-            env, raft, self.driver, self._unreachable_peers, settings.extra_peer_urls
+            env, self.driver, self._unreachable_peers, settings.extra_peer_urls
         )
         identity = PeerIdentity(
             self.cluster_id, self.member_id, settings.product_version, settings.peer_urls
@@ -390,11 +387,6 @@ class Witness:
         While it does not, the cluster cannot survive the loss of the server that has those entries.
         """
         return self._covers
-
-    @property
-    def log_start(self) -> int:
-        """The index up to which the log has been trimmed."""
-        return self._start
 
     def space_report(self) -> SpaceReport:
         """Measure and return this witness's free disk space. Raises DiskFailed."""
@@ -485,7 +477,7 @@ class Witness:
             installed = await retry_while_disk_full(lambda: self._env.log_worker.run(install))
             self._env.file_worker.run(self.storage.publish_install(installed))
             self.history.reset(CatalogVersion(snapshot.index, snapshot.conf_state, catalog))
-            self._start = snapshot.index
+            self.log_start = snapshot.index
             self.applied.advance(max(snapshot.index, self.applied.index))
             self._peer_events.members_changed()
         self.is_installing = False
@@ -523,9 +515,8 @@ class Witness:
 
     async def _fetch_match_indexes(self) -> None:
         with suppress(DqliteError):  # without a response, only the size limits apply
-            covers = (
-                self._covers if self.retention.has_match_indexes else True
-            )  # no problem to report yet
+            # Before the first match indexes arrive, there is no problem to report.
+            covers = self._covers if self.retention.has_match_indexes else True
             coverage = (
                 COVERAGE_UNKNOWN if covers is None else b"" if covers else COVERAGE_INCOMPLETE
             )
@@ -537,7 +528,7 @@ class Witness:
         """Trim the applied entries up to ``index`` (invariant "manifest before trim")."""
         async with self._trim_lock:
             index = min(index, self.raft.applied)
-            if index <= self._start:
+            if index <= self.log_start:
                 return
             version = self.history.version_at(index)
             payload = catalogs.encode(version.catalog)
@@ -546,12 +537,12 @@ class Witness:
             await self._store(manifest)
             compaction = await self._env.log_worker.run(lambda: self.storage.compact(manifest))
             self._env.file_worker.run(self.storage.publish_compact(compaction))
-            self._start = index
+            self.log_start = index
             self.history.trim(index)
 
     def _log_coverage(self) -> None:
         """Log a warning when this witness may no longer cover a server, and log the recovery."""
-        self._covers = covers = self.retention.covers_servers(self._start)
+        self._covers = covers = self.retention.covers_servers(self.log_start)
         if not self.retention.has_match_indexes or covers is self._logged_covers:
             return
         self._logged_covers = covers
@@ -565,7 +556,7 @@ class Witness:
             return
         fields = {
             "lacks_from": self.retention.min_known_match_index() + 1,
-            "kept_from": self._start + 1,
+            "kept_from": self.log_start + 1,
             "remedy": remedy,
         }
         self._env.log_warning("a server lacks more than this witness keeps", fields)

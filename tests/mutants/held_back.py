@@ -118,7 +118,7 @@ MUTANTS: Final = (
     Mutant(
         name="reader-overtakes-the-news",
         within="RaftDriver._handle_ready",
-        old="changes_members or (confirms_read and self._raft.has_unsent_commit)",
+        old="changes_members or (confirms_read and self.raft.has_unsent_commit)",
         new="changes_members",
         slip="the next entry will carry the commit index",
         breaks="a member that received a read index does not wait for the next command",

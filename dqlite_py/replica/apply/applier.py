@@ -8,11 +8,14 @@ thread injects the page images, many entries per job. Applying never runs SQL.
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections import deque
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Final
 
 from dqlite_py.errors import CorruptFile, InvariantBroken
+from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import Entry, EntryKind, Message, RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
@@ -24,7 +27,6 @@ from dqlite_py.replica.core.entries import (
     DropDatabaseEntry,
     EntryContent,
     FramesEntry,
-    QuotaEntry,
     TransactionPartEntry,
 )
 from dqlite_py.replica.core.env import ReplicaEnv
@@ -225,26 +227,38 @@ class EntryApplier:
         if isinstance(content, TransactionPartEntry):
             await self._apply_part(entry, content)
             return position + 1
+        if isinstance(content, FramesEntry):
+            if hosted is not None:  # pragma: no branch - concurrent drop
+                await hosted.discard_partial_transaction()
+            return await self._inject(entries, position, content)
         if content is None:  # a new leader's no-op aborts all partial transactions
             for each in self._databases.hosted:
                 await each.discard_partial_transaction()
-            self._applied.advance(entry.index)
-            return position + 1
-        if isinstance(content, CreateDatabaseEntry):
+        elif isinstance(content, CreateDatabaseEntry):
             await self._changes.create_database(entry.index, content)
-            self._applied.advance(entry.index)
-            return position + 1
-        if isinstance(content, DropDatabaseEntry):
+        elif isinstance(content, DropDatabaseEntry):
             self._changes.drop_database(entry.index, content)
-            self._applied.advance(entry.index)
-            return position + 1
-        if isinstance(content, QuotaEntry):
+        else:
             self._changes.set_quota(entry.index, content)
-            self._applied.advance(entry.index)
-            return position + 1
-        if hosted is not None:  # pragma: no branch - concurrent drop
-            await hosted.discard_partial_transaction()
-        return await self._inject(entries, position, content)
+        self._applied.advance(entry.index)
+        return position + 1
+
+    async def replace_database(
+        self, hosted: HostedDatabase, path: str, base: BaseIndex, checksums: array[int]
+    ) -> None:
+        """Replace a damaged database by the file at ``path``, replay the log into it and open it.
+
+        The caller holds the checkpointer's lock and the apply lock, and has made a commit index
+        that covers the applied index durable.
+        """
+        self._leadership.detach_for_repair(hosted)
+        await hosted.wait_for_rollback()
+        await hosted.close()
+        stamp = datetime.fromtimestamp(self._clock.wall_s(), UTC).strftime("%Y%m%dT%H%M%SZ")
+        fresh = await self._databases.replace_damaged_file(hosted, path, base, checksums, stamp)
+        await self.replay_into(fresh, hosted.damage.retain_log_from)
+        # Any proposals of this member were executed on the old file, so wait for them.
+        await self._changes.open_database(fresh, self._raft.last_index)
 
     async def replay_into(self, hosted: HostedDatabase, first: int) -> None:
         """Replay the log from index ``first`` into one database whose file was just repaired.

@@ -435,9 +435,8 @@ class _DatabaseCheckpoint:
 
     def __init__(self, hosted: HostedDatabase, index: int) -> None:
         self.hosted = hosted
-        self.base = BaseIndex(
-            index, hosted.last_write_index, hosted.last_metadata
-        )  # valid once complete
+        # The new base, which is valid once the checkpoint is complete.
+        self.base = BaseIndex(index, hosted.last_write_index, hosted.last_metadata)
         self.taken_s = 0.0  # set when the checkpoint ends
         self.future: asyncio.Future[CheckpointResult] | None = None
         self._hold = hosted.db.pin_committed()

@@ -62,19 +62,18 @@ _NEED_THE_LOG: Final = frozenset(
     MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW")
 )
 _MAX_ROUNDS_PER_ITERATION: Final = 4
-_MAX_DURABLE_COMMIT_LAG: Final = (
-    32  # in entries; beyond this, an append also writes the commit index
-)
+# In entries; beyond this, an append also writes the commit index.
+_MAX_DURABLE_COMMIT_LAG: Final = 32
 
 
 class RaftDriver:
     """Feeds inputs to the Raft core, and writes, sends and applies its outputs. Event loop only."""
 
     def __init__(self, env: ReplicaEnv, raft: RawNode, storage: RaftStorage) -> None:
-        self._raft = raft
+        self.raft = raft
         self._member_id = env.member_id
         self._clock = env.clock
-        self._storage = storage
+        self.storage = storage
         self._worker = env.log_worker
         self._log_dispatcher = LogWriteDispatcher(storage, env.log_worker, env.clock, env.limits)
         self._tasks = env.tasks
@@ -123,12 +122,12 @@ class RaftDriver:
     @property
     def is_leader(self) -> bool:
         """Whether the Raft core has the leader role. The member may not be serving writes yet."""
-        return self._raft.role is Role.LEADER
+        return self.raft.role is Role.LEADER
 
     @property
     def election_timeout_s(self) -> float:
         """The current minimum time without a leader after which this member campaigns."""
-        return self._raft.election_tick * self._tick_interval_s
+        return self.raft.election_tick * self._tick_interval_s
 
     # --- inputs -----------------------------------------------------------------------------
     def schedule_outputs(self) -> None:
@@ -150,7 +149,7 @@ class RaftDriver:
             self.on_heartbeat()
         self._has_outputs = True
         try:
-            self._raft.step(message)
+            self.raft.step(message)
         except (AcknowledgedEntriesLost, CommittedEntryConflict) as error:
             self._fail(divergence_error(self._member_id, error))
 
@@ -161,7 +160,7 @@ class RaftDriver:
         ``hosted`` is the database whose virtual WAL already has the entry's pages. Call
         ``schedule_outputs`` or ``process_outputs`` in the same event loop iteration.
         """
-        raft = self._raft
+        raft = self.raft
         if raft.role is not Role.LEADER or raft.term != term:
             return None
         try:
@@ -181,7 +180,7 @@ class RaftDriver:
     def begin_read_round(self, context: bytes) -> None:
         """Start a ReadIndex round. Its result is delivered to the ``ReadBarrier``."""
         try:
-            self._raft.read_index(context)
+            self.raft.read_index(context)
         except RaftError as error:  # pragma: no cover - unexpected error
             # In a callback, the event loop would only log the error.
             self._tasks.fail(error)
@@ -190,25 +189,25 @@ class RaftDriver:
 
     def report_snapshot(self, member_id: int, ok: bool) -> None:
         """Report to the Raft core whether a snapshot transfer to a member succeeded."""
-        self._raft.report_snapshot(member_id, ok)
+        self.raft.report_snapshot(member_id, ok)
         self.schedule_outputs()
 
     def report_unreachable(self, member_id: int) -> None:
         """Report lost messages to the core, which then probes the member instead of streaming."""
-        self._raft.report_unreachable(member_id)
+        self.raft.report_unreachable(member_id)
         self.schedule_outputs()
 
     def tick(self) -> None:
         """Advance the core's clock by one tick. Call ``process_outputs`` in the same iteration."""
         if self.is_leader or not self.is_log_full:  # a member that cannot append does not campaign
-            self._raft.tick(int(self._clock.wall_s()))
+            self.raft.tick(int(self._clock.wall_s()))
         self._role_may_have_changed = True  # the core does not report an aborted transfer
         self._has_outputs = True
 
     def broadcast_commit(self) -> None:
         """Send the commit index to the followers now, because one of them may be waiting for it."""
         self._commit_notifier.cancel_notification()
-        for message in self._raft.take_commit_notices():
+        for message in self.raft.take_commit_notices():
             self._send(message)
         self._transport.flush()
 
@@ -236,7 +235,7 @@ class RaftDriver:
         if self._processing:
             return
         self._processing = True
-        raft, log = self._raft, self._raft.log
+        raft, log = self.raft, self.raft.log
         try:
             for _ in range(_MAX_ROUNDS_PER_ITERATION):  # outputs may cause new inputs
                 if not self._has_outputs or self._stopped:
@@ -274,7 +273,7 @@ class RaftDriver:
         self.process_outputs()
 
     def _process(self) -> None:
-        raft = self._raft
+        raft = self.raft
         if raft.has_ready():
             self._handle_ready(raft.ready(writes_first=raft.role is not Role.LEADER))
         elif self._appends:
@@ -307,26 +306,25 @@ class RaftDriver:
         for read in ready.read_states:
             self._barrier.on_read_confirmed(read.context, read.index)
         changes_members = bool(applies) and has_member_change(applies)
-        if changes_members or (confirms_read and self._raft.has_unsent_commit):
+        if changes_members or (confirms_read and self.raft.has_unsent_commit):
             # A member that learns of its own removal stops, so all others must learn the commit
             # first. And a follower's read waits until the follower has applied the read index.
             self.broadcast_commit()
         self._transport.flush()
         if self._appends:
             self._write()
-        follows = self._raft.role is not Role.LEADER
+        follows = self.raft.role is not Role.LEADER
         if ready.entries and follows:
             self._has_outputs = True  # committed entries have not been fetched yet
         if applies:
-            more_expected = follows and self._raft.log.last > ready.committed_entries[-1].index
+            more_expected = follows and self.raft.log.last > ready.committed_entries[-1].index
             # Never delay a membership change: a member cannot campaign until it is applied.
             self._apply_batcher.add(applies, more_expected=more_expected and not changes_members)
         if not follows:
-            (
-                self._commit_notifier.schedule_notification
-                if self._raft.has_unsent_commit
-                else self._commit_notifier.cancel_notification
-            )()
+            if self.raft.has_unsent_commit:
+                self._commit_notifier.schedule_notification()
+            else:
+                self._commit_notifier.cancel_notification()
 
     def _append(self, message: Message) -> None:
         """Queue a storage message for the next write, unless it only raises the commit index."""
@@ -392,7 +390,7 @@ class RaftDriver:
     def _submit(self, messages: list[Message], batches: list[AppendBatch]) -> None:
         self._writing = True
         # A quorum can commit without the leader's disk, so a slow write must not block its loop.
-        force_thread = self.is_leader and len(self._raft.configuration.voters.ids) > 1
+        force_thread = self.is_leader and len(self.raft.configuration.voters.ids) > 1
         future = self._log_dispatcher.write(batches, force_thread=force_thread)
         if future.done():  # written inline, so acknowledge without waiting for the next iteration
             self._on_write_done(messages, batches, future)
@@ -481,11 +479,11 @@ class RaftDriver:
         if others:
             self._transport.flush()
         if result is not None:
-            self._storage.publish(result)
+            self.storage.publish(result)
         for message in messages:
             for response in message.responses:
                 if response.to == self._member_id:
-                    self._raft.step(response)
+                    self.raft.step(response)
         self._wake_waiters()
         self._has_outputs = True
         self.process_outputs()
@@ -515,14 +513,14 @@ class RaftDriver:
 
     async def _store(self, batch: AppendBatch) -> None:
         result = await retry_while_disk_full(lambda: self._log_dispatcher.write([batch]))
-        self._storage.publish(result)
+        self.storage.publish(result)
 
     async def wait_durable(self, index: int, *, waits_for_space: bool = True) -> None:
         """Wait until the local log is durable up to ``index``, which must be committed.
 
         If ``waits_for_space`` is False, raises DiskFull while the log is full.
         """
-        while self._raft.stable_commit < index:  # a quorum was faster than the local disk
+        while self.raft.stable_commit < index:  # a quorum was faster than the local disk
             if self._stopped:
                 raise ServerStopped
             if self.is_log_full and not waits_for_space:
@@ -542,7 +540,7 @@ class RaftDriver:
         if self.durable_commit >= index:
             return
         await self.wait_durable(index, waits_for_space=False)
-        future = self._worker.run(lambda: self._storage.store_commit(index))
+        future = self._worker.run(lambda: self.storage.store_commit(index))
         future.add_done_callback(partial(self._commit_stored, index))
         await asyncio.shield(future)  # the write must be published even if the caller is cancelled
 
@@ -551,7 +549,7 @@ class RaftDriver:
         if result is None:
             return
         try:
-            self._storage.publish(result)
+            self.storage.publish(result)
             self._on_commit_durable(index)
         except Exception as failure:  # pragma: no cover - unexpected error
             self._fail(failure)

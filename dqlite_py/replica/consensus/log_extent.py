@@ -34,8 +34,7 @@ def encode(raft: RawNode) -> bytes:
     """Return the response to ``LOG_EXTENT_CALL`` for the log of the given Raft core."""
     start, last = raft.log.first_index() - 1, raft.last_index
     fields = [start, raft.log.term_or_zero(start), last, raft.log.term_or_zero(last)]
-    response: bytes = msgpack.packb(fields)
-    return response
+    return bytes(msgpack.packb(fields))
 
 
 def decode(response: bytes) -> LogExtent:

@@ -42,8 +42,7 @@ class MemberChangeContext:
 def encode_change_context(context: MemberChangeContext) -> bytes:
     """Serialize the context of a membership change for its log entry."""
     member = pack_member(context.member) if context.member is not None else None
-    data: bytes = msgpack.packb([_VERSION, context.request_id, member, context.token_id])
-    return data
+    return bytes(msgpack.packb([_VERSION, context.request_id, member, context.token_id]))
 
 
 def decode_change_context(data: bytes) -> MemberChangeContext:

@@ -39,8 +39,7 @@ from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS, require_temporary
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.file_copy import copy_database_file, copy_error_from
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.replica.storage.spool import ResultSpool
-from dqlite_py.seams import Disk, Worker
+from dqlite_py.seams import Worker
 
 CopyT = TypeVar("CopyT")
 
@@ -145,9 +144,7 @@ class DatabaseExporter:
         free_slot = self._take_slot(tenant, for_member=for_member)
         checkpointed = self._checkpointed if tenant is None else self._checkpointed_for_tenant
         may_continue = None if tenant is None else self._databases.primary_wal_capacity.is_set
-        self._number += 1
-        path = f"{self._directory}/{self._number}"
-        worker = self._env.file_worker
+        path, worker = self.new_temporary_path(), self._env.file_worker
         try:
             async with checkpointed(find) as (hosted, index):
                 if find() is not hosted:  # pragma: no cover - concurrent drop
@@ -209,8 +206,7 @@ class DatabaseExporter:
         fill the WALs.
         """
         free_slot = self._for_administrators.take()
-        self._number += 1
-        directory, worker = f"{self._directory}/{self._number}", self._env.file_worker
+        directory, worker = self.new_temporary_path(), self._env.file_worker
         files, digests = [], {}
         try:
             async with self._checkpointer.exclusive():
@@ -241,16 +237,10 @@ class DatabaseExporter:
             index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests
         )
 
-    def new_spool(self, files: Worker) -> ResultSpool:
-        """Return a new spool for a query result. The worker ``files`` reads and deletes it."""
+    def new_temporary_path(self) -> str:
+        """Return an unused path in the data directory. The next start deletes any leftovers."""
         self._number += 1
-        path = f"{self._directory}/{self._number}"
-        return ResultSpool(self._env.disk, path, files, self._env.tasks.spawn)
-
-    def temporary_directory(self) -> tuple[Disk, str]:
-        """Return the disk and an unused path on it. The next start deletes any leftovers."""
-        self._number += 1
-        return self._env.disk, f"{self._directory}/{self._number}"
+        return f"{self._directory}/{self._number}"
 
     async def _close(self, path: str, worker: Worker, free_slot: Callable[[], None]) -> None:
         free_slot()

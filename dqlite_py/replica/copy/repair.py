@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
 from typing import Final
@@ -36,12 +35,10 @@ from dqlite_py.errors import (
 )
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.datadir import REPAIR_DIRECTORY
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.raft import RawNode, Role
+from dqlite_py.raft import Role
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
-from dqlite_py.replica.apply.state_changes import StateChanges
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import DatabaseExporter
@@ -52,7 +49,6 @@ from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.file_copy import copy_error_from, sync_periodically
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.vfs.checksums import StreamingChecksums
 
 _COPY_TIMEOUT_S: Final = 600.0  # for another member to copy the database
@@ -63,9 +59,8 @@ _UNUSED_S: Final = 60.0  # an open copy is deleted after this long without a req
 _LEADERSHIP_POLL_S: Final = 0.5  # between checks whether this member has become leader again
 # These errors reveal nothing about the member's file. It may have stopped over its own damage.
 _NO_RESPONSE: Final = (ConnectionLost, PeerUnreachable, RequestTimeout)
-_RECURRENCE_WINDOW_S: Final = (
-    600.0  # corruption that recurs this soon after a repair is not the disk's fault
-)
+# Corruption that recurs this soon after a repair is not the disk's fault.
+_RECURRENCE_WINDOW_S: Final = 600.0
 
 
 class RepairSource:
@@ -85,11 +80,7 @@ class RepairSource:
         does not reach the index in time.
         """
         creation_index, index = msgpack.unpackb(payload)
-        try:
-            async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
-                await self._env.applied.wait(index)
-        except TimeoutError:
-            raise RequestTimeout from None
+        await self._env.applied.wait_within(index, _CATCH_UP_TIMEOUT_S)
 
         def find() -> HostedDatabase:
             hosted = self._databases.find_by_creation_index(creation_index)
@@ -106,8 +97,7 @@ class RepairSource:
         self._open[self._number] = copy, self._env.clock.now_s()
         self._env.tasks.spawn(self._forget_unused(self._number))
         response = [self._number, copy.index, copy.last_write_index, copy.size_bytes, copy.sha256]
-        packed: bytes = msgpack.packb(response)
-        return packed
+        return bytes(msgpack.packb(response))
 
     async def serve_chunk(self, payload: bytes) -> bytes:
         """Return the chunk of a copy at an offset. At the end, close it and return no bytes."""
@@ -146,25 +136,17 @@ class FileRepairer:
     def __init__(
         self,
         env: ReplicaEnv,
-        raft: RawNode,
-        storage: RaftStorage,
         databases: DatabaseSet,
         applier: EntryApplier,
-        changes: StateChanges,
         checkpointer: Checkpointer,
-        leadership: Leadership,
         membership: MembershipChanger,
         driver: RaftDriver,
         transport: PeerTransport,
     ) -> None:
         self._env = env
-        self._raft = raft
-        self._storage = storage
         self._databases = databases
         self._applier = applier
-        self._changes = changes
         self._checkpointer = checkpointer
-        self._leadership = leadership
         self._membership = membership
         self._driver = driver
         self._transport = transport
@@ -209,19 +191,19 @@ class FileRepairer:
         Returns True if a transfer was attempted and this member is still the leader.
         """
         async with self._transfer_lock:
-            if self._raft.role is not Role.LEADER:
+            if self._driver.raft.role is not Role.LEADER:
                 return False
             has_candidate = await self._membership.try_transfer_leadership(0, avoid=tried)
-            if has_candidate and self._raft.leader_id:
-                tried.add(self._raft.leader_id)
-            return has_candidate and self._raft.role is Role.LEADER
+            if has_candidate and self._driver.raft.leader_id:
+                tried.add(self._driver.raft.leader_id)
+            return has_candidate and self._driver.raft.role is Role.LEADER
 
     async def _avoid_leadership(self, hosted: HostedDatabase) -> None:
         """Transfer leadership whenever this member regains it before the repair has finished.
 
         Each other server is tried once, because one that hands leadership back may be damaged too.
         """
-        tried = {self._raft.id}
+        tried = {self._driver.raft.id}
         servers = self._membership.other_server_ids
         while hosted in self._databases.hosted and not tried.issuperset(servers()):
             if await self._transfer_leadership(tried):
@@ -235,7 +217,7 @@ class FileRepairer:
             await self._transfer_leadership(set())
             # Try the leader last: it cannot checkpoint while it copies, which may block writes.
             servers = self._transport.peer_ids() & self._membership.other_server_ids()
-            others = sorted(servers, key=lambda one: one == self._raft.leader_id)
+            others = sorted(servers, key=lambda one: one == self._driver.raft.leader_id)
             refusals: list[DqliteError] = []
             for member_id in others:
                 try:
@@ -266,16 +248,17 @@ class FileRepairer:
         return await self._clean_up(hosted)
 
     async def _clean_up(self, hosted: HostedDatabase) -> None:
-        await retry_while_disk_full(
-            lambda: self._env.file_worker.run(partial(self._remove, hosted))
-        )
+        remove = partial(self._remove, f"{self._directory}/{hosted.record.file_name}")
+        await retry_while_disk_full(lambda: self._env.file_worker.run(remove))
 
     def _needs_our_snapshot(self, member_id: int) -> bool:
         """Return whether a member needs a snapshot that this damaged leader cannot make."""
-        progress = self._raft.progress.get(member_id)
-        if progress is None or self._raft.role is not Role.LEADER:  # only a leader tracks progress
+        progress = self._driver.raft.progress.get(member_id)
+        if (
+            progress is None or self._driver.raft.role is not Role.LEADER
+        ):  # only a leader tracks progress
             return False
-        return progress.match + 1 < self._storage.first_index()
+        return progress.match + 1 < self._driver.storage.first_index()
 
     # --- fetching the copy ------------------------------------------------------------------------
     async def _fetch(
@@ -312,8 +295,7 @@ class FileRepairer:
 
     def _prepare(self, path: str, size_bytes: int) -> None:
         self._env.file_disk.mkdir(self._directory)
-        if self._env.file_disk.exists(path):
-            self._env.file_disk.unlink(path)
+        self._remove(path)
         try:
             self._free_space_for(size_bytes)
         except OSError as error:
@@ -336,21 +318,18 @@ class FileRepairer:
             else:
                 return
 
-    def _remove(self, hosted: HostedDatabase) -> None:
-        """Delete what remains of a download for this database."""
-        path = f"{self._directory}/{hosted.record.file_name}"
+    def _remove(self, path: str) -> None:
+        """Delete what remains of a download."""
         if self._env.file_disk.exists(path):
             self._env.file_disk.unlink(path)
 
     def _write(self, received: FetchedDatabaseFile, data: bytes, offset: int) -> None:
-        file = self._env.file_disk.open(received.path)
-        try:
-            file.pwrite(data, offset)
-            sync_periodically(file, offset + len(data), len(data))
-        except OSError as error:  # pragma: no cover - disk error
-            raise copy_error_from(received.path, error) from error
-        finally:
-            file.close()
+        with closing(self._env.file_disk.open(received.path)) as file:
+            try:
+                file.pwrite(data, offset)
+                sync_periodically(file, offset + len(data), len(data))
+            except OSError as error:  # pragma: no cover - disk error
+                raise copy_error_from(received.path, error) from error
         received.checksums.update(data)
 
     def _sync(self, path: str) -> None:
@@ -370,17 +349,9 @@ class FileRepairer:
             if hosted not in self._databases.hosted:  # pragma: no cover - concurrent drop
                 return  # the database was dropped, or a snapshot has replaced it
             await self._driver.make_commit_durable(self._env.applied.index)
-            self._leadership.detach_for_repair(hosted)
-            await hosted.wait_for_rollback()
-            await hosted.close()
-            when = datetime.fromtimestamp(self._env.clock.wall_s(), UTC)
-            stamp = when.strftime("%Y%m%dT%H%M%SZ")
-            fresh = await self._databases.replace_damaged_file(
-                hosted, received.path, received.base, received.checksums.checksums, stamp
+            await self._applier.replace_database(
+                hosted, received.path, received.base, received.checksums.checksums
             )
-            await self._applier.replay_into(fresh, hosted.damage.retain_log_from)
-            # Any proposals of this member were executed on the old file, so wait for them.
-            await self._changes.open_database(fresh, self._raft.last_index)
             self._repaired_s[hosted.record.creation_index] = self._env.clock.now_s()
         self._env.counters.repaired_databases += 1
         self._env.log_warning("database file replaced", {"database": hosted.record.name})

@@ -23,9 +23,9 @@ from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.database import MAX_FILE_READ_BYTES
+from dqlite_py.sqlite.user.integrity import STRUCTURAL_PROBLEM_PREFIX
 
 _START_DELAY_S = 10.0  # the server is busy right after its start
-_BTREE_ERROR_PREFIX = "*** in database"  # the start of SQLite's messages about B-tree damage
 # SQLite checks a database in one call, which takes a second at this size.
 _MAX_QUICK_CHECK_BYTES = 64 << 20
 
@@ -37,7 +37,7 @@ def find_btree_damage(session: SqlConnection) -> str:
     outdated full-text index, concern the application and are ignored.
     """
     ((message,),) = session.execute("PRAGMA quick_check(1)")
-    return str(message) if str(message).startswith(_BTREE_ERROR_PREFIX) else ""
+    return str(message) if str(message).startswith(STRUCTURAL_PROBLEM_PREFIX) else ""
 
 
 class PageScrubber:
@@ -68,19 +68,22 @@ class PageScrubber:
     async def scrub_all(self) -> None:
         """Verify every page of every database once."""
         for hosted in list(self._databases.hosted):
-            if hosted not in self._databases.hosted or hosted.damage.page_numbers:
-                continue  # dropped meanwhile, or already being repaired
+            if self._should_skip(hosted):
+                continue
             try:
                 await self._check_structure(hosted)
                 await self._check_pages(hosted)
             except CorruptFile as error:
-                if not self._databases.try_repair(
-                    error
-                ):  # pragma: no cover - tested on real servers
+                # Not covered: tested on real servers.
+                if not self._databases.try_repair(error):  # pragma: no cover
                     raise
             except DiskFull:
                 continue  # the next checkpoint stores the new checksums
         self._env.counters.last_scrub_unix_s = self._env.clock.wall_s()
+
+    def _should_skip(self, hosted: HostedDatabase) -> bool:
+        """Return whether a database was dropped meanwhile, or is already being repaired."""
+        return hosted not in self._databases.hosted or bool(hosted.damage.page_numbers)
 
     async def _check_structure(self, hosted: HostedDatabase) -> None:
         """Check a file's B-trees before its missing checksums are computed from its content."""
@@ -105,9 +108,7 @@ class PageScrubber:
         while checked == pages:
             async with self._checkpointer.lock:  # exclude checkpoints and copies
                 # Not covered: concurrent drop.
-                if (
-                    hosted not in self._databases.hosted or hosted.damage.page_numbers
-                ):  # pragma: no cover
+                if self._should_skip(hosted):  # pragma: no cover
                     return
                 checked = await hosted.check_pages(first, pages)
             first += checked

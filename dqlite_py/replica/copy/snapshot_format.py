@@ -8,7 +8,7 @@ checksummed like the pages.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any
 from zlib import crc32
 
@@ -24,7 +24,7 @@ _SEAL = struct.Struct(">BI")
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
-    """The description of one database file in a snapshot."""
+    """The description of one database file in a snapshot. The fields are in wire order."""
 
     name: str
     creation_index: int
@@ -64,34 +64,8 @@ class SnapshotChunk:
 
 def encode_header(header: SnapshotHeader, *, with_metadata: bool) -> bytes:
     """Return the payload of a ``snapshot.begin`` call. Older releases cannot read metadata."""
-    conf = header.conf_state
-    files = [
-        [
-            f.name,
-            f.creation_index,
-            f.page_size,
-            f.last_write_index,
-            f.size_bytes,
-            f.sha256,
-            f.metadata,
-        ]
-        for f in header.files
-    ]
-    return _seal(
-        [
-            header.index,
-            header.term,
-            [
-                list(conf.voters),
-                list(conf.voters_outgoing),
-                list(conf.learners),
-                list(conf.learners_next),
-                conf.auto_leave,
-            ],
-            header.catalog,
-            files if with_metadata else [fields[:-1] for fields in files],
-        ]
-    )
+    files = [astuple(file) if with_metadata else astuple(file)[:-1] for file in header.files]
+    return _seal([header.index, header.term, header.conf_state, header.catalog, files])
 
 
 def decode_header(data: bytes) -> SnapshotHeader:
@@ -99,11 +73,7 @@ def decode_header(data: bytes) -> SnapshotHeader:
     index, term, conf, catalog, files = _unseal(data)
     voters, outgoing, learners, learners_next, auto_leave = conf
     conf_state = ConfState(
-        voters=tuple(voters),
-        voters_outgoing=tuple(outgoing),
-        learners=tuple(learners),
-        learners_next=tuple(learners_next),
-        auto_leave=auto_leave,
+        tuple(voters), tuple(outgoing), tuple(learners), tuple(learners_next), auto_leave
     )
     return SnapshotHeader(index, term, conf_state, catalog, tuple(SnapshotFile(*f) for f in files))
 

@@ -56,6 +56,11 @@ class IncomingSnapshot:
     digest: Any = field(default_factory=sha256)
     checksums: dict[str, StreamingChecksums] = field(default_factory=dict)  # by database name
 
+    @property
+    def position(self) -> tuple[int, int]:
+        """The file number and the offset at which the transfer continues."""
+        return self.file_number, self.offset
+
 
 class SnapshotReceiver:
     """Serves the calls of a ``SnapshotSender`` and writes the snapshot's files.
@@ -149,24 +154,18 @@ class SnapshotReceiver:
             disk.rmtree(self._databases.generation_directory(generation))
 
     def _disks(self) -> Iterable[Disk]:
-        return {
-            id(self._env.disk): self._env.disk,
-            id(self._env.file_disk): self._env.file_disk,
-        }.values()
+        return dict.fromkeys((self._env.disk, self._env.file_disk))
 
     async def serve_chunk(self, payload: bytes) -> bytes:
         """Write one chunk of the snapshot. Chunks must arrive in order."""
         chunk = decode_chunk(payload)
         incoming = self._matching(chunk.index, chunk.term)
         position = (chunk.file_number, chunk.offset)
-        # Not covered: repeated message.
-        if position == (
-            incoming.file_number,
-            incoming.offset - len(chunk.data),
-        ):  # pragma: no cover
+        previous = (incoming.file_number, incoming.offset - len(chunk.data))
+        if position == previous:  # pragma: no cover - repeated message
             return b""  # a retry of the previous chunk, whose response was lost
         is_complete = incoming.file_number == len(incoming.header.files)
-        if is_complete or position != (incoming.file_number, incoming.offset):
+        if is_complete or position != incoming.position:
             raise PeerFailed(detail=f"snapshot chunk {position[0]}/{position[1]} out of order")
         await self._store(incoming, lambda: self._write_with_reused(incoming, position, chunk.data))
         return b""
@@ -179,10 +178,7 @@ class SnapshotReceiver:
         request = decode_chunk(payload)
         incoming = self._matching(request.index, request.term)
         position = (request.file_number, request.offset)
-        if position != (
-            incoming.file_number,
-            incoming.offset,
-        ):  # pragma: no cover - repeated message
+        if position != incoming.position:  # pragma: no cover - repeated message
             raise PeerFailed(detail=f"snapshot pages {position[0]}/{position[1]} out of order")
         file = incoming.header.files[request.file_number]
         hosted = self._databases.find_by_creation_index(file.creation_index)
@@ -206,7 +202,7 @@ class SnapshotReceiver:
         A sender that lost its connection may repeat the call while the first search is still
         running.
         """
-        if incoming is not self._incoming or position != (incoming.file_number, incoming.offset):
+        if incoming is not self._incoming or position != incoming.position:
             return False
         incoming.reused_pages = reused
         self._write_with_reused(incoming, position, b"")
@@ -223,13 +219,10 @@ class SnapshotReceiver:
             run.append(page)
             at += len(page)
         if run:
-            self._write(incoming, (incoming.file_number, incoming.offset), b"".join(run))
+            self._write(incoming, incoming.position, b"".join(run))
 
     def _write(self, incoming: IncomingSnapshot, position: tuple[int, int], data: bytes) -> None:
-        if position != (
-            incoming.file_number,
-            incoming.offset,
-        ):  # pragma: no cover - repeated message
+        if position != incoming.position:  # pragma: no cover - repeated message
             return  # a retry that was queued behind the original
         expected = incoming.header.files[incoming.file_number]
         if incoming.file is None:

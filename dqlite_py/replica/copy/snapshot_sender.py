@@ -25,7 +25,6 @@ from dqlite_py.errors import (
     SnapshotDamaged,
 )
 from dqlite_py.journal.datadir import STAGING_DIRECTORY
-from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft import Message, Snapshot, SnapshotTemporarilyUnavailable
@@ -50,10 +49,13 @@ from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.file_copy import copy_database_file
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.replica.storage.partial_transactions import PARTS_FILE_SUFFIX as PARTS_SUFFIX
-from dqlite_py.replica.storage.partial_transactions import pack_part, parts_file_record, read_part
+from dqlite_py.replica.storage.partial_transactions import (
+    PARTS_FILE_SUFFIX,
+    pack_part,
+    parts_file_record,
+    read_part,
+)
 
-# In the data directory; what a crash leaves there goes at the next start.
 _NO_SPACE_BACKOFF_S = 30.0  # before a snapshot is retried after a disk was full
 _KEEP_STAGE_S = 60.0
 _RETRY_STREAM_S = 10.0  # how long the log is retained for a stage without a transfer
@@ -77,21 +79,19 @@ class SnapshotSender:
         env: ReplicaEnv,
         databases: DatabaseSet,
         checkpointer: Checkpointer,
-        storage: RaftStorage,
         driver: RaftDriver,
         transport: PeerTransport,
         membership: MembershipChanger,
-        retention: CatchUpRetention,
     ) -> None:
         self._env = env
         self._databases = databases
         self._checkpointer = checkpointer
         self._directory = f"{env.directory}/{STAGING_DIRECTORY}"
-        self._storage = storage
+        self._storage = driver.storage
         self._driver = driver
         self._transport = transport
         self._membership = membership
-        self._retention = retention
+        self._retention = CatchUpRetention(driver.raft, transport, env.clock)
         self._stage: _Stage | None = None
         self._wanted = checkpointer.snapshot_wanted
         self._streaming: set[int] = set()
@@ -111,9 +111,8 @@ class SnapshotSender:
 
         A witness has no databases, so it needs no stage.
         """
-        first_with = self._env.history.first_index_with_member(
-            witness_id
-        )  # the witness must be in the configuration
+        # The witness must be in the configuration.
+        first_with = self._env.history.first_index_with_member(witness_id)
         index = max(self._storage.first_index() - 1, first_with)
         version = self._env.history.version_at(index)
         data = catalogs.encode(version.catalog)
@@ -192,9 +191,8 @@ class SnapshotSender:
                 await self._env.file_worker.run(lambda: self._prepare(directory))
                 copies = await self._copies(version.catalog, directory)
             except CorruptFile as error:
-                if not self._databases.try_repair(
-                    error
-                ):  # pragma: no cover - no peer to repair from
+                # Not covered: no peer to repair from.
+                if not self._databases.try_repair(error):  # pragma: no cover
                     raise
                 copies = None
             except (CopyRefused, DiskFull):
@@ -274,9 +272,8 @@ class SnapshotSender:
             self._driver.report_snapshot(message.to, True)
             return
         if message.to in self._streaming or stage is None or stage.header.index != snapshot.index:
-            self._driver.report_snapshot(
-                message.to, False
-            )  # pragma: no cover - concurrent file swap
+            # Not covered: concurrent file swap.
+            self._driver.report_snapshot(message.to, False)  # pragma: no cover
             return  # pragma: no cover
         self._streaming.add(message.to)
         stage.streams += 1
@@ -348,7 +345,7 @@ class SnapshotSender:
     ) -> bytes:
         """Query which of the next pages a member already has. The result is empty if unknown."""
         header, file = stage.header, stage.header.files[file_number]
-        if file.name.endswith(PARTS_SUFFIX) or offset % file.page_size:
+        if file.name.endswith(PARTS_FILE_SUFFIX) or offset % file.page_size:
             return b""
         path = f"{stage.directory}/{file.name}"
 

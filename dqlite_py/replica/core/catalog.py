@@ -157,16 +157,17 @@ def unpack_member(data: list[object]) -> Member:
 
 def encode(catalog: Catalog) -> bytes:
     """Serialize a catalog for a manifest or a snapshot."""
-    data: bytes = msgpack.packb(
-        [
-            _WITNESS_VERSION if any(m.is_witness for m in catalog.members) else _VERSION,
-            catalog.cluster_id,
-            [pack_member(m) for m in catalog.members],
-            [[d.name, d.creation_index, d.page_size, d.quota_bytes] for d in catalog.databases],
-            [*_pack_extensions(catalog), *catalog.removed_member_ids],
-        ]
+    return bytes(
+        msgpack.packb(
+            [
+                _WITNESS_VERSION if any(m.is_witness for m in catalog.members) else _VERSION,
+                catalog.cluster_id,
+                [pack_member(m) for m in catalog.members],
+                [[d.name, d.creation_index, d.page_size, d.quota_bytes] for d in catalog.databases],
+                [*_pack_extensions(catalog), *catalog.removed_member_ids],
+            ]
+        )
     )
-    return data
 
 
 def decode(data: bytes, path: str = "catalogue") -> Catalog:

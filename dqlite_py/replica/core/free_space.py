@@ -83,8 +83,7 @@ class SpaceReport(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the report as the response to ``SPACE_REPORT_CALL``."""
-        packed: bytes = msgpack.packb(self)
-        return packed
+        return bytes(msgpack.packb(self))
 
     @property
     def floors(self) -> FreeSpaceFloors:

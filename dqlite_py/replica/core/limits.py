@@ -37,9 +37,8 @@ class ReplicaLimits:
     max_appends_in_flight: int = 256  # unacknowledged, per member
     wal_soft_limit_bytes: int = 12 << 20
     wal_hard_limit_bytes: int = 48 << 20
-    max_maintenance_wal_bytes: int = (
-        20 << 20
-    )  # maintenance steps pause above this size of unsaved pages
+    # Maintenance steps pause above this size of unsaved pages.
+    max_maintenance_wal_bytes: int = 20 << 20
     checkpoint_interval_entries: int = 10_000
     catch_up_entries: int = 5_000
     catch_up_bytes: int = 64 << 20
@@ -56,9 +55,8 @@ class ReplicaLimits:
     scrub_bytes_per_s: int = 4 << 20  # 0 disables the background scrubber
     scrub_pause_s: float = 24 * 3600.0  # between two full scrubs
     use_page_deltas: bool = True  # log pages as deltas once all members support that
-    downgrade_window_s: float = (
-        3600.0  # after the last member's upgrade, before new formats are used
-    )
+    # The delay between the last member's upgrade and the first use of new formats.
+    downgrade_window_s: float = 3600.0
     slow_apply_s: float = 0.1  # a run of entries that takes longer is counted and logged
     page_size: int = 4096
 

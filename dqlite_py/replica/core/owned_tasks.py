@@ -12,10 +12,6 @@ from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, Fatal, classify_
 from dqlite_py.seams import Worker
 
 
-def _never(_error: CorruptFile) -> bool:
-    return False  # pragma: no cover - defensive
-
-
 class OwnedTasks:
     """Spawns background tasks in the replica's TaskGroup, and records the error that stops it."""
 
@@ -23,7 +19,8 @@ class OwnedTasks:
         self._group: asyncio.TaskGroup | None = None
         self._failed: asyncio.Future[None] | None = None
         self._error: BaseException | None = None
-        self.try_repair: Callable[[CorruptFile], bool] = _never  # see ``FileRepairer.try_repair``
+        # See ``FileRepairer.try_repair``.
+        self.try_repair: Callable[[CorruptFile], bool] = lambda _: False
 
     def bind_task_group(self, group: asyncio.TaskGroup) -> None:
         """Spawn all future tasks in ``group``."""

@@ -60,6 +60,14 @@ class AppliedIndex:
         self.call_when_applied(index, lambda: None if future.done() else future.set_result(None))
         await future
 
+    async def wait_within(self, index: int, timeout_s: float) -> None:
+        """Wait until ``index`` is applied; raise RequestTimeout after ``timeout_s``."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self.wait(index)
+        except TimeoutError:
+            raise RequestTimeout from None
+
 
 _RETRY_S = 0.5
 
@@ -142,9 +150,8 @@ class ReadBarrier:
 
     def _start_scheduled_round(self) -> None:
         self._scheduled = False
-        self._expects_more_readers = len(self._waiting) > int(
-            self._expects_more_readers
-        )  # a single reader has left already
+        # A single reader has left already.
+        self._expects_more_readers = len(self._waiting) > int(self._expects_more_readers)
         self._start()
 
     def _start(self) -> None:

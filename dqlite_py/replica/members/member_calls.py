@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
 import msgpack
 
-from dqlite_py.errors import RequestTimeout
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import pack_member, unpack_member
 from dqlite_py.replica.core.env import ReplicaEnv
@@ -48,11 +46,7 @@ class MembershipCalls:
         data = msgpack.packb(payload)
         response = await self._router.call_leader(method, data, self._env.limits.request_timeout_s)
         index = int.from_bytes(response[:8], "big")
-        try:
-            async with asyncio.timeout(self._env.limits.request_timeout_s):
-                await self._env.applied.wait(index)
-        except TimeoutError:  # pragma: no cover - timeout
-            raise RequestTimeout from None
+        await self._env.applied.wait_within(index, self._env.limits.request_timeout_s)
         return response[8:]
 
     def _reply(self, body: bytes = b"") -> bytes:

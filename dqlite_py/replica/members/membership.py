@@ -68,9 +68,8 @@ class MembershipChanger:
         self._transport = transport
         self._change_lock = asyncio.Lock()
         self._waiting: dict[bytes, asyncio.Future[None]] = {}
-        self.witness_covers_servers: bool | None = (
-            True  # as the witness last reported; None if unknown
-        )
+        # As the witness last reported; None if unknown.
+        self.witness_covers_servers: bool | None = True
 
     def _catalog(self) -> Catalog:
         return self._env.history.latest.catalog
@@ -200,10 +199,9 @@ class MembershipChanger:
         )
         servers = self.other_server_ids() | {self._env.member_id}
         progress, commit = self._raft.progress, self._raft.commit
-        response: bytes = msgpack.packb(
-            [[i, min(progress[i].match, commit)] for i in servers if i in progress]
+        return bytes(
+            msgpack.packb([[i, min(progress[i].match, commit)] for i in servers if i in progress])
         )
-        return response
 
     def other_server_ids(self) -> set[int]:
         """Return the ids of the other members that are not witnesses."""

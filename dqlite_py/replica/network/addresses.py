@@ -68,10 +68,9 @@ class AddressLookup:
 
     async def _serve(self, _payload: bytes) -> bytes:
         met = self._transport.peer_infos().items()
-        response: bytes = msgpack.packb(
-            [[one, list(introduction.peer_urls)] for one, introduction in met]
+        return bytes(
+            msgpack.packb([[one, list(introduction.peer_urls)] for one, introduction in met])
         )
-        return response
 
 
 PEER_URLS_FILE_FORMAT: Final = 1

@@ -14,7 +14,6 @@ from dqlite_py.raft import (
     MessageKind,
     PeerNotFound,
     ProposalDropped,
-    RawNode,
 )
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.driver import RaftDriver
@@ -59,21 +58,19 @@ class PeerEventHandler:
     def __init__(
         self,
         env: ReplicaEnv,
-        raft: RawNode,
         driver: RaftDriver,
         unreachable_peers: UnreachablePeers,
         extra_peer_urls: Mapping[str, Sequence[str]],
     ) -> None:
         """``extra_peer_urls`` has URLs to dial in addition to the listed ones, by member name."""
         self._env = env
-        self._raft = raft
+        self._raft = driver.raft
         self._driver = driver
         self._unreachable_peers = unreachable_peers
         self._extra_peer_urls = extra_peer_urls
         self._members: dict[int, tuple[str, ...]] = {}
-        self.on_input_drained = (
-            driver.process_outputs
-        )  # called after a burst of messages has been delivered
+        # Called after a burst of messages has been delivered.
+        self.on_input_drained = driver.process_outputs
         self._rejections = RejectionLogLimiter()
 
     def connect(
@@ -112,11 +109,9 @@ class PeerEventHandler:
 
     def on_message(self, message: Message) -> None:
         """Pass a Raft message from a peer to the driver."""
-        # Not covered: repeated message.
-        if message.kind is MessageKind.SNAP and not self._snapshot_receiver.accepts(
-            message
-        ):  # pragma: no cover
-            return  # its files are missing; the leader will send them again
+        if message.kind is MessageKind.SNAP and not self._snapshot_receiver.accepts(message):
+            # Not covered: repeated message. Its files are missing, so the leader sends them again.
+            return  # pragma: no cover
         if message.kind is MessageKind.PROP:
             return  # proposals are never forwarded (invariant "exact prefix")
         try:
@@ -162,11 +157,9 @@ class PeerEventHandler:
 
     def on_rejected(self, address: str, reason: str) -> None:
         """Log a rejected connection, once per burst from the same host with the same reason."""
-        now_s = self._env.clock.now_s()
+        host, now_s = address.rpartition(":")[0], self._env.clock.now_s()
         # Not covered: tested on real servers.
-        if self._rejections.should_log(
-            address.rpartition(":")[0], reason, now_s
-        ):  # pragma: no branch
+        if self._rejections.should_log(host, reason, now_s):  # pragma: no branch
             self._report("peer rejected", address=address, reason=reason)
 
     def on_error(self, error: BaseException) -> None:

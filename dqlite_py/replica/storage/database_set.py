@@ -35,7 +35,7 @@ from dqlite_py.replica.core.entries import CreateDatabaseEntry
 from dqlite_py.replica.core.free_space import require_journal_space, require_temporary_space
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.storage.hosted_database import HostedDatabase
+from dqlite_py.replica.storage.hosted_database import HostedDatabase, HostingContext
 from dqlite_py.replica.storage.partial_transactions import SnapshotPartsFile, parts_file_record
 from dqlite_py.seams import Clock, Disk, Worker, WorkerFactory
 from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
@@ -46,7 +46,6 @@ from dqlite_py.vfs.overflow import WalOverflow
 
 T = TypeVar("T")
 
-# In the data directory; what a crash leaves there goes at the next start.
 _MAX_DAMAGED_FILES = 3  # kept for inspection in the directory of damaged files
 _NEXT_SUFFIX = "-next"  # marks a file that is about to replace another
 # There may be hundreds of databases.
@@ -106,6 +105,9 @@ class DatabaseSet:
         self.primary_wal_capacity.set()
         self.hosted: list[HostedDatabase] = []
         self._nonempty_wals: dict[int, HostedDatabase] = {}  # by creation index
+        self._context = HostingContext(
+            seams.workers, limits, self._nonempty_wals, lambda error: self.try_repair(error)
+        )
         self._dropped: list[HostedDatabase] = []  # dropped, but not closed yet
         self._truncated: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
 
@@ -199,9 +201,8 @@ class DatabaseSet:
         def job() -> tuple[BaseIndex | None, bool]:
             if disk.exists(path + _NEXT_SUFFIX):  # a crash interrupted the replacement of the file
                 if disk.exists(path):
-                    disk.unlink(
-                        path + _NEXT_SUFFIX
-                    )  # or a later start could mistake it for a lost file
+                    # A later start could mistake this leftover for a lost file.
+                    disk.unlink(path + _NEXT_SUFFIX)
                 else:
                     own = base_index.load(self._seams.disk, base_path + _NEXT_SUFFIX)
                     self._undo_file(record).remove()
@@ -328,18 +329,7 @@ class DatabaseSet:
             large_commit_bytes=self._limits.multi_part_threshold_bytes,
             **({} if machine.has_derived_state else _SMALL_CACHES),
         )
-        return HostedDatabase(
-            record,
-            database,
-            checksum_file,
-            undo,
-            machine,
-            seams.workers,
-            self._limits,
-            base=base,
-            nonempty_wals=self._nonempty_wals,
-            try_repair=lambda error: self.try_repair(error),
-        )
+        return HostedDatabase(self._context, record, database, checksum_file, undo, machine, base)
 
     def _temporary_files(self, record: DatabaseRecord) -> TemporaryFiles:
         """Return a database's temporary files.
@@ -391,9 +381,8 @@ class DatabaseSet:
         that starts with ``timestamp``, along with the most recent earlier ones.
         """
         record = hosted.record
-        if (
-            base.last_write_index == hosted.last_write_index
-        ):  # otherwise the replay provides newer metadata
+        # If the file lacks the last write, the replay provides newer metadata.
+        if base.last_write_index == hosted.last_write_index:
             base = replace(base, entry_metadata=hosted.last_metadata)
         steps = self._replacement_steps(record, received, base, checksums, timestamp)
         await self._run_when_space_allows(partial(_resume, steps))

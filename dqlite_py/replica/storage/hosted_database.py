@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from dqlite_py.errors import (
     CorruptFile,
@@ -97,54 +97,47 @@ class FileDamage:
     is_unrepairable: bool = False  # no other member has an intact file
 
 
+class HostingContext(NamedTuple):
+    """The threads, limits and callbacks that all databases of one ``DatabaseSet`` share."""
+
+    workers: WorkerFactory
+    limits: ReplicaLimits
+    # A database adds itself here, by creation index, whenever its virtual WAL grows.
+    nonempty_wals: dict[int, HostedDatabase]
+    # Starts the repair of a damaged file, and returns whether one is possible.
+    try_repair: Callable[[CorruptFile], bool]
+
+
 class HostedDatabase:
     """One database with its worker threads and its position in the log. Event loop only."""
 
     def __init__(
         self,
+        context: HostingContext,
         record: DatabaseRecord,
         database: Database,
         checksum_file: ChecksumFile,
         undo: UndoFile,
         machine: StateMachine,
-        workers: WorkerFactory,
-        limits: ReplicaLimits,
-        *,
         base: BaseIndex,
-        nonempty_wals: dict[int, HostedDatabase],
-        try_repair: Callable[[CorruptFile], bool],
     ) -> None:
-        """The database adds itself to ``nonempty_wals`` whenever its virtual WAL grows.
-
-        ``try_repair`` starts the repair of a damaged file, and returns whether one is possible.
-        """
+        workers, limits = context.workers, context.limits
+        self._nonempty_wals, self._try_repair = context.nonempty_wals, context.try_repair
         self.record, self.db, self.machine = record, database, machine
-        self._checksum_file, self._nonempty_wals, self._try_repair = (
-            checksum_file,
-            nonempty_wals,
-            try_repair,
-        )
-        self.undo_file, self.base_index, self.last_write_index = (
-            undo,
-            base.index,
-            base.last_write_index,
-        )
-        self.last_metadata = self.base_metadata = (
-            base.entry_metadata
-        )  # of the last write; may be empty
-        self.durable_base_index = (
-            base.index
-        )  # the value in the base file; used by the checkpoint thread
+        self._checksum_file, self.undo_file = checksum_file, undo
+        self.base_index, self.last_write_index = base.index, base.last_write_index
+        # The entry metadata of the last write; may be empty.
+        self.last_metadata = self.base_metadata = base.entry_metadata
+        # The value in the base file; used by the checkpoint thread.
+        self.durable_base_index = base.index
         # The newest write that local readers can see, committed or not. It is updated after the
         # pages become visible.
         self.visible_write_index = base.last_write_index
-        self.base_write_index = (
-            base.last_write_index
-        )  # the last write that the database file contains
+        # The last write that the database file contains.
+        self.base_write_index = base.last_write_index
         self._first_unsaved = 0  # at or before the first write that the file lacks
-        self._unsaved_multi_part: list[
-            tuple[int, int]
-        ] = []  # first and last index of each transaction
+        # First and last index of each transaction.
+        self._unsaved_multi_part: list[tuple[int, int]] = []
         # The log indexes of the parts of an incomplete multi-part transaction; None if there is
         # none.
         self.partial_indexes: list[int] | None = None

@@ -205,9 +205,8 @@ class ReadScheduler:
     def __init__(self, workers: Sequence[Worker]) -> None:
         self._idle = deque(workers)
         self._threads = len(workers)
-        self._users = {
-            "": _UserQueue(self._threads, self._dispatch)
-        }  # "" is for reads without a user
+        # "" is for reads without a user.
+        self._users = {"": _UserQueue(self._threads, self._dispatch)}
         self._now_s = 0.0  # the clock of the user that was served last
         self._running: dict[_Read[Any], None] = {}
         self.waiting = 0

@@ -7,8 +7,9 @@ from contextlib import closing, suppress
 from typing import Any
 
 from dqlite_py.crc32 import crc32
-from dqlite_py.errors import CopyRefused, CorruptFile, DiskFailed, DiskFull, ReadInterrupted
-from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS, require_temporary_space
+from dqlite_py.errors import CorruptFile, DiskFull, ReadInterrupted
+from dqlite_py.replica.core.free_space import require_temporary_space
+from dqlite_py.replica.storage.file_copy import copy_error_from
 from dqlite_py.seams import Disk, Worker
 
 
@@ -50,18 +51,13 @@ class ResultSpool:
             if not self._exists:
                 self._disk.mkdir(directory)
             require_temporary_space(self._disk, directory, len(data))
-            file = self._disk.open(self._path, create=not self._exists)
-            self._exists = True
-            try:
+            with closing(self._disk.open(self._path, create=not self._exists)) as file:
+                self._exists = True
                 file.pwrite(data, self._size_bytes)
-            finally:
-                file.close()
         except OSError as error:  # pragma: no cover - disk error
             if self._closed:
                 raise ReadInterrupted from error
-            if error.errno in NO_SPACE_ERRNOS:
-                raise CopyRefused from error
-            raise DiskFailed(path=self._path, detail=str(error)) from error
+            raise copy_error_from(self._path, error) from error
         self._checksums[self._size_bytes] = crc32(data)
         self._size_bytes += len(data)
 

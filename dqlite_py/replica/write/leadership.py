@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 
 from dqlite_py.peers.contract import FeatureVersion
-from dqlite_py.raft import RawNode, Role
+from dqlite_py.raft import Role
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import LeadershipListener
 from dqlite_py.replica.core import entries
@@ -29,15 +30,13 @@ from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.sqlite.database import Database
 
 
+@dataclass(slots=True, eq=False)
 class _PipelineSlot:
     """A database and its write pipeline."""
 
-    __slots__ = ("hosted", "pipeline", "start_index")
-
-    def __init__(self, hosted: HostedDatabase, pipeline: WritePipeline) -> None:
-        self.hosted = hosted
-        self.pipeline = pipeline
-        self.start_index = 0  # the pipeline may start once this index is applied
+    hosted: HostedDatabase
+    pipeline: WritePipeline
+    start_index: int  # the pipeline may start once this index is applied
 
 
 class Leadership:
@@ -46,7 +45,6 @@ class Leadership:
     def __init__(
         self,
         env: ReplicaEnv,
-        raft: RawNode,
         driver: RaftDriver,
         databases: DatabaseSet,
         barrier: ReadBarrier,
@@ -54,7 +52,7 @@ class Leadership:
         ledger: SpaceLedger,
     ) -> None:
         self._env = env
-        self._raft = raft
+        self._raft = driver.raft
         self._driver = driver
         self._databases = databases
         self._barrier = barrier
@@ -66,9 +64,8 @@ class Leadership:
         self._joining_index = 0  # the last addition of a member proposed in this term
         self.primary_pipeline: WritePipeline | None = None
         self._slots: dict[int, _PipelineSlot] = {}  # by creation index
-        self.stopped_pipelines: dict[
-            int, _PipelineSlot
-        ] = {}  # the slots whose pipeline is not running
+        # The slots whose pipeline is not running.
+        self.stopped_pipelines: dict[int, _PipelineSlot] = {}
         self._listeners: list[LeadershipListener] = []
         self._gates: ExitStack | None = None  # see ``pause_new_databases``
         self.term = 0  # the term in which this member leads and has applied its no-op; else 0
@@ -160,24 +157,15 @@ class Leadership:
 
         The pipeline executes nothing until ``start_index`` is applied.
         """
+        databases, is_primary = self._databases, hosted.machine.has_derived_state
+        capacity = databases.primary_wal_capacity if is_primary else databases.wal_capacity
         pipeline = WritePipeline(
-            self._env,
-            hosted,
-            self._driver,
-            self._barrier,
-            self._databases.primary_wal_capacity
-            if hosted.machine.has_derived_state
-            else self._databases.wal_capacity,
-            self.roll_back_speculation,
-            self.max_transaction_bytes,
-            self.can_log_deltas,
-            self._ledger,
+            self._env, hosted, self._driver, self._barrier, capacity, self, self._ledger
         )
         number = hosted.record.creation_index
-        self._slots[number] = self.stopped_pipelines[number] = slot = _PipelineSlot(
-            hosted, pipeline
+        self._slots[number] = self.stopped_pipelines[number] = _PipelineSlot(
+            hosted, pipeline, start_index
         )
-        slot.start_index = start_index
         if self._gates is not None:
             self._gates.callback(self.pause_batches(hosted))
         if hosted.record.name == PRIMARY_DATABASE:
@@ -252,13 +240,11 @@ class Leadership:
         if self.term:
             if self.stopped_pipelines:
                 self._start()
-            exists = (
-                self._databases.find_by_name(PRIMARY_DATABASE) is not None
-            )  # even if it awaits repair
+            # The primary database exists even while it awaits repair.
+            exists = self._databases.find_by_name(PRIMARY_DATABASE) is not None
             if self.primary_pipeline is None and not exists and self._creation_term != self.term:
-                self._creation_term = (
-                    self.term
-                )  # set first, because proposing may re-enter this method
+                # Set first, because proposing may re-enter this method.
+                self._creation_term = self.term
                 if not self._create_primary():  # pragma: no cover - leadership change race
                     self._creation_term = 0
 

@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from dqlite_py.errors import BatchTooLarge, LeaderChanged, NotLeader, RequestTooLarge
 from dqlite_py.loop.promise import Promise
@@ -38,6 +38,19 @@ ExecutedBatch = tuple[BatchOutcome, bytes, bytes]  # outcome, entry metadata and
 _RETRY_S = 0.05
 
 
+class PipelineOwner(Protocol):
+    """The component that starts and stops a write pipeline, which is ``Leadership``."""
+
+    def roll_back_speculation(self, hosted: HostedDatabase) -> None:
+        """Stop the pipeline, and roll back a batch that could not be proposed."""
+
+    def max_transaction_bytes(self) -> int:
+        """Return a transaction's size limit: above an entry's if all members support parts."""
+
+    def can_log_deltas(self) -> bool:
+        """Return whether all members support deltas."""
+
+
 class WritePipeline:
     """Group commit for one database. Event loop only; batches execute on the writer thread."""
 
@@ -48,18 +61,10 @@ class WritePipeline:
         driver: RaftDriver,
         barrier: ReadBarrier,
         wal_capacity: asyncio.Event,
-        refused: Callable[[HostedDatabase], None],
-        transaction_bytes: Callable[[], int],
-        deltas: Callable[[], bool],
+        owner: PipelineOwner,
         ledger: SpaceLedger,
     ) -> None:
-        """Create a stopped pipeline.
-
-        ``wal_capacity`` is set while the virtual WALs may grow. ``refused`` stops the pipeline and
-        rolls back a batch that could not be proposed. ``transaction_bytes`` returns the current
-        size limit of a transaction, which exceeds that of an entry if all members support
-        multi-part transactions. ``deltas`` returns whether all members support deltas.
-        """
+        """Create a stopped pipeline. ``wal_capacity`` is set while the virtual WALs may grow."""
         self._hosted = hosted
         self._machine = hosted.machine
         self._limits = env.limits
@@ -68,13 +73,13 @@ class WritePipeline:
         self._applied = env.applied
         self._wal_capacity = wal_capacity
         self._tasks = env.tasks
-        self._roll_back = refused
-        if (
-            self._machine.has_derived_state
-        ):  # etcd's writes must stay short, so they never have parts
+        self._roll_back = owner.roll_back_speculation
+        transaction_bytes: Callable[[], int] = owner.max_transaction_bytes
+        # etcd's writes must stay short, so they never have parts.
+        if self._machine.has_derived_state:
             transaction_bytes = partial(int, env.limits.max_entry_frames_bytes)
         self._max_transaction_bytes = transaction_bytes
-        self._can_log_deltas = deltas
+        self._can_log_deltas = owner.can_log_deltas
         self._ledger = ledger
         self._budget = hosted.db.budget = write_budget_for(hosted, ledger, env.limits)
         self._command_bytes = 0  # of the executing batch
@@ -510,10 +515,11 @@ class WritePipeline:
         """Record a batch as speculative, now that its last entry is proposed."""
         if self._machine.on_results is not None:
             self._machine.on_results(outcome.results, index, True)
+        # The opening transaction has no results.
         at, results = (
             outcome.position,
             outcome.results if batch_requests else [],
-        )  # opening has no results
+        )
         self._hosted.add_speculative_batch(
             SpeculativeBatch(
                 self.term, index, at, metadata, number, batch_requests, results, self._on_committed

@@ -25,7 +25,6 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.promise import Promise
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.raft import RawNode
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import PrimaryStateMachine
 from dqlite_py.replica.core.env import ReplicaEnv
@@ -45,7 +44,6 @@ class LeaderRouter:
     def __init__(
         self,
         env: ReplicaEnv,
-        raft: RawNode,
         leadership: Leadership,
         driver: RaftDriver,
         transport: PeerTransport,
@@ -53,7 +51,7 @@ class LeaderRouter:
         barrier: ReadBarrier,
     ) -> None:
         self._member_id = env.member_id
-        self._raft = raft
+        self._raft = driver.raft
         self._leadership = leadership
         self._driver = driver
         self._transport = transport
