@@ -65,9 +65,8 @@ class ConnectionLimits:
     max_connections: int = 10_000
     max_connections_per_address: int = 5_000  # kube-apiserver opens one per resource type
     max_unsent_bytes: int = 256 * 1024 * 1024  # total of responses that wait for flow control
-    max_unary_backlog_bytes: int = (
-        64 * 1024 * 1024
-    )  # the unary part of that; see ``ResponseBackpressure``
+    # The unary part of that; see ``ResponseBackpressure``.
+    max_unary_backlog_bytes: int = 64 * 1024 * 1024
     # The tenants' part of the unsent bytes. Their largest connection is not counted, so that one
     # huge row can be sent.
     max_tenant_unsent_bytes: int = 32 * 1024 * 1024

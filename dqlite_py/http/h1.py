@@ -323,9 +323,8 @@ class Http1Protocol(asyncio.Protocol):
             return False
         loop = asyncio.get_running_loop()
         self.idle_since_s = loop.time()
-        if (
-            self._idle_timer is None or self._served == 1
-        ):  # the timeout differs after the first request
+        if self._idle_timer is None or self._served == 1:
+            # The timeout differs after the first request.
             self._check_idle()
         await self._transport.wait_until_readable()
         self.idle_since_s = None
@@ -485,9 +484,8 @@ class BufferedTransport:
         """Release the buffers of a closed connection, and wake readers and writers."""
         self._lost.set()
         self._unread.close()
-        self._on_dropped = (
-            _NullObserver().on_client_dropped
-        )  # the observer refers back to this object
+        # The observer refers back to this object.
+        self._on_dropped = _NullObserver().on_client_dropped
         self._inbox.clear()  # otherwise it would wait for the garbage collector
         self.on_eof()
         self._writable.set()

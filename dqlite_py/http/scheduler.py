@@ -93,9 +93,8 @@ class HandlerPacer:
     """
 
     def __init__(self) -> None:
-        self.pending_by_client: dict[
-            object, deque[Callable[[], object]]
-        ] = {}  # in round-robin order
+        # In round-robin order.
+        self.pending_by_client: dict[object, deque[Callable[[], object]]] = {}
         self._remaining = (
             MAX_HANDLERS_PER_ITERATION  # in this iteration; 0 while any work is pending
         )

@@ -43,9 +43,8 @@ def _varint_table(high_bit: int) -> bytes:
 
 _CONTINUED_VARINTS: Final = _varint_table(0x80)  # for 14 bits in the middle of a varint
 _ONE_BYTE: Final = b"".join(bytes((number, 0)) for number in range(0x80))
-_FINAL_VARINTS: Final = (
-    _ONE_BYTE + _varint_table(0)[len(_ONE_BYTE) :]
-)  # for the last 14 bits of a varint
+# For the last 14 bits of a varint.
+_FINAL_VARINTS: Final = _ONE_BYTE + _varint_table(0)[len(_ONE_BYTE) :]
 
 
 def _short_varint_sql(number: str) -> str:
@@ -207,9 +206,8 @@ def encode_rows_for_hash(
     skipped_json = ""
     if superseded is not None:
         at = bisect_left(superseded, first_id)
-        skipped_json = json.dumps(
-            superseded[at : at + limit]
-        )  # no more can be among ``limit`` rows
+        # No more can be among ``limit`` rows.
+        skipped_json = json.dumps(superseded[at : at + limit])
     first_excluded = store.fetch_first_row(session, _NTH_ID_SQL, (first_id, block_end, limit))
     next_id = first_excluded[0] if first_excluded else block_end
     shared = (

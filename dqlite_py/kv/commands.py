@@ -73,9 +73,8 @@ _BACKGROUND_STEP_KINDS = frozenset(
 )
 _MAX_QUICK_TXN_OPS = 16
 _HAS_CALLER_FLAG = 0x80  # set in the first byte of a forwarded command
-_CALLER_HEADER = struct.Struct(
-    ">qI"
-)  # auth revision, then the length of the user name that follows
+# Auth revision, then the length of the user name that follows.
+_CALLER_HEADER = struct.Struct(">qI")
 
 
 class ExpireTokensRequest(NamedTuple):

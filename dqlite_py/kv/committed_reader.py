@@ -171,9 +171,8 @@ class PointReadBatcher:
             _, promise, client = pending_read
             if promise.done():
                 continue
-            if is_backpressured(
-                client
-            ):  # backpressure: the client must read earlier responses first
+            if is_backpressured(client):
+                # backpressure: the client must read earlier responses first.
                 promise.set_exception(InlineReadUnavailable())
             else:
                 batch.append(pending_read)

@@ -21,9 +21,8 @@ from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sqlite.user.statements import SQLITE_ERROR, SQLITE_FULL, StatementError
 
 MAX_INDEXES: Final = 16  # each index slows down every put
-MAX_INDEXABLE_DB_BYTES = (
-    1 << 30
-)  # creating an index scans the database for seconds and blocks writes
+# Creating an index scans the database for seconds and blocks writes.
+MAX_INDEXABLE_DB_BYTES = 1 << 30
 _NAME: Final = r"(?P<name>[a-z_][a-z0-9_]{0,63})"
 # These patterns match a lower-cased statement with single spaces between its tokens.
 _CREATE: Final = re.compile(

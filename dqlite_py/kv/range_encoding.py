@@ -33,9 +33,8 @@ def encode_varint(number: int) -> bytes:
 
 
 VARINT_TABLE_SIZE = 1 << 12
-VARINT_TABLE = tuple(
-    map(encode_varint, range(VARINT_TABLE_SIZE))
-)  # a lookup is faster than encoding
+# A lookup is faster than encoding.
+VARINT_TABLE = tuple(map(encode_varint, range(VARINT_TABLE_SIZE)))
 
 
 def field_header(tag: bytes, size_bytes: int) -> bytes:

@@ -473,9 +473,8 @@ class KeyWriter:
                 if request.prev_kv:
                     response.prev_kv.CopyFrom(to_key_value(previous))
             elif request.ignore_value or request.ignore_lease:
-                if lease and not leases.can_attach_keys(
-                    session, lease
-                ):  # etcd checks the lease first
+                if lease and not leases.can_attach_keys(session, lease):
+                    # etcd checks the lease first.
                     raise errors.LeaseNotFound
                 raise errors.KeyNotFound
         response.header.revision = self.write_key(session, key, value, lease)
@@ -508,9 +507,8 @@ class KeyWriter:
     ) -> rpc_pb2.DeleteRangeResponse:
         """Delete the keys of a range in key order. The response header has only the revision."""
         key, end = request.key, request.range_end
-        limit = (
-            SUB_REVISION_LIMIT + 1
-        )  # one row too many makes the request fail instead of being skipped
+        # One row too many makes the request fail instead of being skipped.
+        limit = SUB_REVISION_LIMIT + 1
         rows = list(
             select_range(session, key, end, UNBOUNDED_ID, limit=limit, with_value=request.prev_kv)
         )

@@ -224,9 +224,8 @@ def _rows_within_pages(
     rows = min(_MAX_STEP_ROWS, keys)
     while rows > 1:
         on_table = _expected_pages(rows, count * rows / keys / table_density)
-        on_table += (
-            on_table / table_density
-        )  # SQLite rebalances a nearly empty page with its sibling
+        # SQLite rebalances a nearly empty page with its sibling.
+        on_table += on_table / table_density
         if on_table + _expected_pages(rows, keys / index_density) <= max_pages:
             break
         rows -= max(1, rows // 16)

@@ -16,9 +16,8 @@ from dqlite_py import errors
 MAX_BATCHES_IN_FLIGHT = 4
 MAX_LEASES_PER_BATCH = 10_000
 MAX_SINGLE_RENEWALS_IN_FLIGHT = 256
-RENEW_INDIVIDUALLY = (
-    -1
-)  # returned in place of a TTL: this lease must be renewed by a call of its own
+# Returned in place of a TTL: this lease must be renewed by a call of its own.
+RENEW_INDIVIDUALLY = -1
 
 
 def encode_int64s(numbers: Sequence[int]) -> bytes:

@@ -103,9 +103,8 @@ class LeaseStore:
         auth = self.machine.auth
         if auth.is_auth_disabled and not keys:
             return
-        await (
-            self._replica.read_barrier()
-        )  # the leader may have newer users and roles than this member
+        # The leader may have newer users and roles than this member.
+        await self._replica.read_barrier()
         state = await auth.committed_state()
         state.require_user(caller)
         permissions.authorize_lease_read(state, caller, keys)

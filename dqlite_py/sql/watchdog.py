@@ -44,9 +44,8 @@ class StatementWatchdog:
     def __init__(self) -> None:
         self._wake = threading.Event()
         self._is_closed = False
-        self._faults_before: dict[
-            SupervisedStatement, int
-        ] = {}  # page faults when memory pressure began
+        # Page faults when memory pressure began.
+        self._faults_before: dict[SupervisedStatement, int] = {}
         self._victim: SupervisedStatement | None = None
         self._victim_periods = 0
         self._thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)

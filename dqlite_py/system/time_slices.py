@@ -120,9 +120,8 @@ class TenantRoundRobin:
         """Set the pause that the job's tenant owes for the current slice."""
         debts = self._debts = {name: end_s for name, end_s in self._debts.items() if end_s > now_s}
         end_s = debts.setdefault(job.tenant, now_s) - job.prepaid_pause_s
-        job.prepaid_pause_s = TENANT_THROTTLE.pause_s(cpu_s) * len(
-            debts
-        )  # all debtors split one share
+        # All debtors split one share.
+        job.prepaid_pause_s = TENANT_THROTTLE.pause_s(cpu_s) * len(debts)
         debts[job.tenant] = min(end_s + job.prepaid_pause_s, now_s + _MAX_DEBT_S)
 
     def _next_solvent(self, now_s: float) -> str | None:

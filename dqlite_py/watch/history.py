@@ -275,9 +275,8 @@ def read_bulk_event_chunk(
         parts.append(encoded.data)
         events += encoded.row_count
         size += len(encoded.data)
-        reached = (
-            encoded.next_id - 1
-        ) >> MAIN_REVISION_SHIFT  # the revision of the last event read
+        # The revision of the last event read.
+        reached = (encoded.next_id - 1) >> MAIN_REVISION_SHIFT
         revisions += min(encoded.row_count, reached - (next_id >> MAIN_REVISION_SHIFT) + 1)
         next_id = encoded.next_id
         if size >= max_bytes or revisions >= REVISIONS_PER_CHUNK:

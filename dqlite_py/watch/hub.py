@@ -62,9 +62,8 @@ class WatchLimits:
     max_queued_bytes: int = 64 * 1024 * 1024  # total for all streams, divided evenly among them
     stream_min_bytes: int = 4 * 1024
     stream_max_bytes: int = 4 * 1024 * 1024
-    max_watchers_bytes: int = (
-        256 * 1024 * 1024
-    )  # total for all streams; further watchers are refused
+    # Total for all streams; further watchers are refused.
+    max_watchers_bytes: int = 256 * 1024 * 1024
     catch_up_workers: int = 4
 
 
@@ -94,9 +93,8 @@ class WatchHub:
         self._current_slot = 0  # the slot that was notified last
         # Stream -> revision that must be delivered first.
         self._progress_requests: dict[WatchStream, int] = {}
-        self.delivered_revision = (
-            machine.revision
-        )  # synced watchers have been sent all events up to here
+        # Synced watchers have been sent all events up to here.
+        self.delivered_revision = machine.revision
         self._new_revision = asyncio.Event()
         self._is_idle = False  # every committed revision has been delivered
         # Streams that wait for a catch-up worker, each at most once.
@@ -109,9 +107,8 @@ class WatchHub:
         self._authorized = asyncio.Event()
         self._authorized.set()
         self._auth_changes = 0
-        self.outbox_limit = OutboxLimit(
-            limits.stream_max_bytes
-        )  # shared by the outboxes of all streams
+        # Shared by the outboxes of all streams.
+        self.outbox_limit = OutboxLimit(limits.stream_max_bytes)
         self.fragment_bytes = limits.fragment_bytes
         self.max_watchers_bytes = limits.max_watchers_bytes
         self.watchers_bytes = 0  # estimated memory of the watchers of all streams
@@ -157,9 +154,8 @@ class WatchHub:
         stream = WatchStream(self, authorize)
         self._streams[stream] = None
         self._update_outbox_limit()
-        slot = self._progress_slots[
-            self._current_slot
-        ]  # so that the first notification is a full interval away
+        # So that the first notification is a full interval away.
+        slot = self._progress_slots[self._current_slot]
         slot[stream] = None
         try:
             await stream.serve(requests, send)
@@ -400,9 +396,8 @@ class WatchHub:
         self.delivered_revision = last
 
     async def _catch_up_loop(self) -> None:
-        CURRENT_CLIENT.set(
-            self
-        )  # schedule these long reads as a separate client, to protect short reads
+        # Schedule these long reads as a separate client, to protect short reads.
+        CURRENT_CLIENT.set(self)
         while True:
             await self._work.acquire()
             await self._wait_until_authorized()

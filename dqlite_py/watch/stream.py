@@ -23,9 +23,8 @@ from dqlite_py.watch.history import (
 )
 
 MAX_QUEUED_RESPONSES = 1024
-SEND_BATCH_BYTES = (
-    12 * 1024
-)  # limit for responses sent together: one HTTP/2 frame, with gRPC prefixes
+# Limit for responses sent together: one HTTP/2 frame, with gRPC prefixes.
+SEND_BATCH_BYTES = 12 * 1024
 WATCHER_OVERHEAD_BYTES = 1024  # estimated memory of a watcher without its keys
 _FRAGMENT = rpc.WatchResponse(fragment=True).SerializeToString()
 

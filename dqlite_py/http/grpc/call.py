@@ -238,9 +238,8 @@ class GrpcCall(ABC):
             None  # set while the handler waits to send
         )
         self._headers_sent = False
-        self._started_s = (
-            stream.started_s
-        )  # single-request calls move this to the end of the request
+        # single-request calls move this to the end of the request.
+        self._started_s = stream.started_s
         self.ended = False  # the status is sent, or the client is gone
         self._deadline: asyncio.TimerHandle | None = None
         if head.context.time_to_deadline_s is not None:
@@ -376,9 +375,8 @@ class GrpcCall(ABC):
 
     def _cancel(self) -> None:
         work, self._work = self._work, None
-        if (
-            isinstance(work, asyncio.Task) and not self._host.connection.is_closed
-        ):  # else already paced
+        if isinstance(work, asyncio.Task) and not self._host.connection.is_closed:
+            # Else already paced.
             self._host.owner.pacer.submit(self._host.client, work.cancel)
         elif work is not None:
             work.cancel()

@@ -102,9 +102,8 @@ class GrpcMethod:
 class GrpcLimits:
     """Limits of gRPC calls. The limits of a connection are in ``H2Limits``."""
 
-    max_message_bytes: int = (
-        2 * 1024 * 1024
-    )  # for requests; responses are unlimited (etcd's defaults)
+    # For requests; responses are unlimited (etcd's defaults).
+    max_message_bytes: int = 2 * 1024 * 1024
     stream_queue_bytes: int = 64 * 1024  # of queued responses, beyond which the handler waits
     max_incomplete_request_bytes: int = 64 * 1024 * 1024  # across all connections
 

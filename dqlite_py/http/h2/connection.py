@@ -92,9 +92,8 @@ class H2Connection:
         self.encoder = HeaderEncoder()
         self._heads = RequestHeadParser()
         self._large_heads = LargeHeadBudget(limits.max_large_heads_bytes)
-        self.depleted_limiters: set[FrameRateLimiter] = (
-            set()
-        )  # a subset of those below; see ``is_throttled``
+        # A subset of those below; see ``is_throttled``.
+        self.depleted_limiters: set[FrameRateLimiter] = set()
         shared = (self.depleted_limiters, now_s)
         self._empty_frames = FrameRateLimiter(
             limits.empty_frame_rate, "frames that carry nothing", *shared
