@@ -458,3 +458,7 @@ class ReadOvertaken(RequestRefused):
 
 class ReadersBusy(DqliteError):
     """Readers or a checkpoint are still running. They have been interrupted, so retry soon."""
+
+
+# The errors of a request while no leader is elected or reachable.
+LEADERLESS_ERRORS = (NoLeader, NotLeader, LeaderChanged, PeerUnreachable, ConnectionLost)

@@ -5,19 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from dqlite_py import errors
-from dqlite_py.concurrency.locks import (
-    KeyspaceClient,
-    LockContender,
-    LockWaitQueue,
-    delete_if_created_at,
-    enqueue_contender,
-    ensure_lease,
-    is_watch_compacted,
-    lock_key_prefix,
-    oldest_key_request,
-    prefix_range_end,
-    put_if_created_at,
-)
+from dqlite_py.concurrency import locks
+from dqlite_py.concurrency.locks import KeyspaceClient, LockContender, LockWaitQueue
 from dqlite_py.pb import election_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 
@@ -40,7 +29,9 @@ class ElectionService:
         transaction that entered the election (etcd behaviour). Raises LeaseNotFound. Raises
         ElectionNotLeader if the lease ended during the wait, a case that etcd does not report.
         """
-        contender = await enqueue_contender(client, request.name, request.lease, request.value)
+        contender = await locks.enqueue_contender(
+            client, request.name, request.lease, request.value
+        )
         try:
             if contender.value != request.value:
                 await self._replace_value(client, contender, request.value)
@@ -64,8 +55,10 @@ class ElectionService:
         Raises LeaderKeyMissing, ElectionNotLeader or LeaseNotFound.
         """
         leader = _require_leader_key(request)
-        lease = await ensure_lease(client, leader.lease)
-        response = await client.txn(put_if_created_at(leader.key, leader.rev, request.value, lease))
+        lease = await locks.ensure_lease(client, leader.lease)
+        response = await client.txn(
+            locks.put_if_created_at(leader.key, leader.rev, request.value, lease)
+        )
         if not response.succeeded:
             raise errors.ElectionNotLeader
         return election_pb2.ProclaimResponse(header=response.header)
@@ -74,7 +67,7 @@ class ElectionService:
         self, client: KeyspaceClient, request: election_pb2.LeaderRequest
     ) -> election_pb2.LeaderResponse:
         """Return the key and value of the election's leader. Raises ElectionNoLeader."""
-        response = await client.range(oldest_key_request(lock_key_prefix(request.name)))
+        response = await client.range(locks.oldest_key_request(locks.lock_key_prefix(request.name)))
         if not response.kvs:
             raise errors.ElectionNoLeader
         return election_pb2.LeaderResponse(header=response.header, kv=response.kvs[0])
@@ -87,7 +80,7 @@ class ElectionService:
         The stream ends only with an error. A leader that is elected and resigns while this member
         is busy may be skipped (etcd behaviour).
         """
-        await _ElectionObserver(client, lock_key_prefix(request.name), send).run()
+        await _ElectionObserver(client, locks.lock_key_prefix(request.name), send).run()
 
     async def resign(
         self, client: KeyspaceClient, request: election_pb2.ResignRequest
@@ -97,13 +90,15 @@ class ElectionService:
         Resigning a key that no longer exists succeeds (etcd behaviour). Raises LeaderKeyMissing.
         """
         leader = _require_leader_key(request)
-        response = await client.txn(delete_if_created_at(leader.key, leader.rev))
+        response = await client.txn(locks.delete_if_created_at(leader.key, leader.rev))
         return election_pb2.ResignResponse(header=response.header)
 
     async def _replace_value(
         self, client: KeyspaceClient, contender: LockContender, value: bytes
     ) -> None:
-        put = put_if_created_at(contender.key, contender.create_revision, value, contender.lease)
+        put = locks.put_if_created_at(
+            contender.key, contender.create_revision, value, contender.lease
+        )
         if not (await client.txn(put)).succeeded:
             raise errors.SessionExpired
 
@@ -119,7 +114,7 @@ class _ElectionObserver:
 
     async def run(self) -> None:
         while True:
-            response = await self._client.range(oldest_key_request(self._prefix))
+            response = await self._client.range(locks.oldest_key_request(self._prefix))
             if response.kvs:
                 leader = response.kvs[0]
                 await self._send_if_new(response.header, leader)
@@ -131,12 +126,12 @@ class _ElectionObserver:
         """Wait until a candidate enters the election, which had none at ``revision``."""
 
         async def on_response(response: rpc.WatchResponse) -> bool:
-            return is_watch_compacted(response) or bool(response.events)
+            return locks.is_watch_compacted(response) or bool(response.events)
 
         await self._client.watch(
             rpc.WatchCreateRequest(
                 key=self._prefix,
-                range_end=prefix_range_end(self._prefix),
+                range_end=locks.prefix_range_end(self._prefix),
                 start_revision=revision + 1,
                 filters=[rpc.WatchCreateRequest.NODELETE],
             ),
@@ -151,7 +146,7 @@ class _ElectionObserver:
                 if event.type == kv_pb2.Event.DELETE:
                     return True
                 await self._send_if_new(response.header, event.kv)
-            return is_watch_compacted(response)
+            return locks.is_watch_compacted(response)
 
         await self._client.watch(
             rpc.WatchCreateRequest(key=key, start_revision=revision + 1), on_response

@@ -26,14 +26,6 @@ WITHDRAW_TIMEOUT_S = 3.0
 READ_RETRY_TIMEOUT_S = 10.0  # how long a read is retried during a leader change
 READ_RETRY_DELAY_S = 0.1
 
-_LEADERLESS_ERRORS = (
-    errors.NoLeader,
-    errors.NotLeader,
-    errors.LeaderChanged,
-    errors.PeerUnreachable,
-    errors.ConnectionLost,
-    errors.RequestTimeout,
-)
 
 # Receives each response of a watch, and returns True to end the watch.
 WatchCallback = Callable[[rpc.WatchResponse], Awaitable[bool]]
@@ -265,7 +257,7 @@ async def _read_with_retry(client: KeyspaceClient, request: rpc.RangeRequest) ->
     while True:
         try:
             return await client.range(request)
-        except _LEADERLESS_ERRORS:
+        except (*errors.LEADERLESS_ERRORS, errors.RequestTimeout):
             if loop.time() > deadline_s:
                 raise
         await asyncio.sleep(READ_RETRY_DELAY_S)

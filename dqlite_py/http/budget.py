@@ -24,17 +24,12 @@ class RequestMemoryBudget:
     finishes its requests cannot block other clients. Tenants' requests are evicted first.
     """
 
-    __slots__ = ("_available_bytes", "_holders", "_tenant_holders")
+    __slots__ = ("_holders", "_tenant_holders", "available_bytes")
 
     def __init__(self, size_bytes: int) -> None:
-        self._available_bytes = size_bytes
+        self.available_bytes = size_bytes  # can be reserved without evicting a request
         self._holders: dict[BudgetHolder, None] = {}  # oldest first
         self._tenant_holders: dict[BudgetHolder, None] = {}
-
-    @property
-    def available_bytes(self) -> int:
-        """The number of bytes that can be reserved without evicting a request."""
-        return self._available_bytes
 
     def reserve(self, size_bytes: int, holder: BudgetHolder) -> bool:
         """Reserve bytes for ``holder``, evicting older requests if needed.
@@ -44,7 +39,7 @@ class RequestMemoryBudget:
         Returns False if ``holder`` itself is next to be evicted. Nothing is reserved then, and the
         caller must still release what ``holder`` reserved earlier.
         """
-        while size_bytes > self._available_bytes:
+        while size_bytes > self.available_bytes:
             has_other_tenants = len(self._tenant_holders) > (holder in self._tenant_holders)
             oldest = next(
                 iter(self._tenant_holders if has_other_tenants else self._holders), holder
@@ -53,7 +48,7 @@ class RequestMemoryBudget:
                 return False
             oldest.evict()
             self.remove_holder(oldest)
-        self._available_bytes -= size_bytes
+        self.available_bytes -= size_bytes
         if size_bytes > 0 and holder not in self._holders:
             self._holders[holder] = None
             client = CURRENT_CLIENT.get()

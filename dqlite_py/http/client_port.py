@@ -45,9 +45,8 @@ FIRST_BYTES_TIMEOUT_S = 10.0  # for the TLS handshake, and again for the first b
 # Added to the event loop's own handshake timeout, which fires silently, so that ours fires first.
 HANDSHAKE_TIMEOUT_MARGIN_S = 5.0
 PROTOCOL_DETECTION_BYTES = 4  # "PRI " does not start any HTTP/1.1 request
-MAX_REQUEST_LINE_BYTES = (
-    4096  # a longer first line is passed to the HTTP/1.1 server, which rejects it
-)
+# A longer first line is passed to the HTTP/1.1 server, which rejects it.
+MAX_REQUEST_LINE_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,10 +363,6 @@ class ProtocolDetector(asyncio.Protocol):
         elif detected is not DetectedProtocol.UNDECIDED:
             self._hand_over(transport, speaks_h2=detected is DetectedProtocol.HTTP_2)
 
-    def eof_received(self) -> bool:
-        """Close the connection: the client ended it before its protocol was known."""
-        return False
-
     def connection_lost(self, error: Exception | None) -> None:
         """Unregister the connection."""
         self._port.connections.remove(self)
@@ -444,9 +439,6 @@ class _Http1Adapter:
     def idle_since_s(self) -> float | None:
         """The loop time since which the connection has been idle; None during a request."""
         return self.protocol.idle_since_s
-
-    def on_response(self, status: int) -> None:
-        """Do nothing: the web handler counts its own responses."""
 
     def on_client_dropped(self, reason: str) -> None:
         """Count a client that the server disconnected."""

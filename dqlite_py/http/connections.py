@@ -9,7 +9,6 @@ from enum import Enum
 from operator import itemgetter
 from typing import Any, Protocol
 
-from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.scheduler import FairScheduler
 from dqlite_py.http.tenants import TenantLoopShare, UsageByTenant
 from dqlite_py.loop.client_context import ClientState
@@ -65,7 +64,7 @@ class ConnectionLimits:
     max_connections: int = 10_000
     max_connections_per_address: int = 5_000  # kube-apiserver opens one per resource type
     max_unsent_bytes: int = 256 * 1024 * 1024  # total of responses that wait for flow control
-    # The unary part of that; see ``ResponseBackpressure``.
+    # The unary responses' part of the unsent bytes; see ``ResponseBackpressure``.
     max_unary_backlog_bytes: int = 64 * 1024 * 1024
     # The tenants' part of the unsent bytes. Their largest connection is not counted, so that one
     # huge row can be sent.
@@ -159,11 +158,11 @@ class ConnectionRegistry:
 
     def __init__(self, limits: ConnectionLimits, count: Callable[[str], None]) -> None:
         self._limits = limits
-        self._count_event = count
+        self.count_event = count  # counts a closed connection or a dropped request by its reason
         self._open: dict[ServedConnection, str | None] = {}  # client address; None once evicted
         self._by_address: dict[str, _AddressConnections] = {}
         self._unsent: dict[ServedConnection, int] = {}
-        self._unsent_bytes = 0
+        self.unsent_bytes = 0  # of the responses that wait for clients to receive them
         self._tenant_of: dict[ServedConnection, str] = {}
         self._tenants: UsageByTenant[ServedConnection] = UsageByTenant()
         self._tenants_unsent: UsageByTenant[ServedConnection] = UsageByTenant()
@@ -286,7 +285,7 @@ class ConnectionRegistry:
         unsent bytes is closed. Tenants have smaller limits of their own.
         """
         self._set_unsent(connection, unsent_bytes)
-        if self._unsent_bytes > self._limits.max_unsent_bytes:
+        if self.unsent_bytes > self._limits.max_unsent_bytes:
             self._abort_largest(self._unsent)
         elif client.tenant is not None and self._tenants_hold_too_much():
             self._abort_largest(self._tenants_unsent.largest_tenant_usage())
@@ -304,7 +303,7 @@ class ConnectionRegistry:
         return self.backpressure.pause_count + self._tenant_backpressure.pause_count
 
     def _set_unsent(self, connection: ServedConnection, size_bytes: int) -> None:
-        self._unsent_bytes += size_bytes - self._unsent.pop(connection, 0)
+        self.unsent_bytes += size_bytes - self._unsent.pop(connection, 0)
         if size_bytes:
             self._unsent[connection] = size_bytes
         if (tenant := self._tenant_of.get(connection)) is not None:
@@ -321,11 +320,6 @@ class ConnectionRegistry:
         self._set_unsent(worst, 0)
         worst.abort(CloseReason.SLOW_READER)
 
-    @property
-    def unsent_bytes(self) -> int:
-        """The total size of the responses that wait for clients to receive them."""
-        return self._unsent_bytes
-
     async def wait_until_empty(self) -> None:
         """Wait until no connection is open."""
         await self._empty.wait()
@@ -333,15 +327,7 @@ class ConnectionRegistry:
     def count_close(self, reason: CloseReason) -> None:
         """Count a connection that the server closed, unless the reason is a shutdown."""
         if reason is not CloseReason.LEAVING:
-            self._count_event(reason.name.lower())
-
-    def count_protocol_error(self, code: ErrorCode) -> None:
-        """Count a connection that was closed because the client violated the HTTP/2 protocol."""
-        self._count_event(code.name.lower())
-
-    def count_dropped_request(self, reason: str) -> None:
-        """Count a request that the server dropped, such as one whose body arrived too slowly."""
-        self._count_event(reason)
+            self.count_event(reason.name.lower())
 
     def open_connections(self) -> list[ServedConnection]:
         """Return the open connections."""

@@ -6,15 +6,14 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from email.utils import formatdate
-from http import HTTPStatus
 from typing import Any, Protocol, cast
 
 import h11
 
 from dqlite_py.http.budget import RequestMemoryBudget, UnreadInput
 from dqlite_py.http.connections import certificate_common_name, client_address, register_with_tls
-from dqlite_py.http.h1_fast_path import FastPathExchange, parse_simple_request
-from dqlite_py.http.h1_limits import Http1Limits as Http1Limits
+from dqlite_py.http.h1_fast_path import FastPathExchange, parse_simple_request, reason_phrase
+from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.tenants import TenantLoopShare
 from dqlite_py.http.web import (
     NO_PROXY_BUFFERING_HEADER,
@@ -49,9 +48,6 @@ class TaskStarter(Protocol):
 class Http1Observer(Protocol):
     """Receives the events of HTTP/1.1 connections. No method may raise."""
 
-    def on_response(self, status: int) -> None:
-        """Called when a complete response or a rejection with this status has been sent."""
-
     def on_client_dropped(self, reason: str) -> None:
         """Called when the server disconnects a client.
 
@@ -78,21 +74,20 @@ class Http1Protocol(asyncio.Protocol):
         owner: TaskStarter,
         report: Callable[[str, BaseException], None],
         secure: bool,
-        observer: Http1Observer | None = None,
+        observer: Http1Observer,
     ) -> None:
         self._handler = handler
         self._limits = limits
         self._owner = owner
         self._report = report
         self._secure = secure
-        self._observer: Http1Observer = observer or _NullObserver()
+        self._observer = observer
         self._connection = h11.Connection(
             h11.SERVER, max_incomplete_event_size=limits.max_header_bytes
         )
         self.client = ClientState()
-        self.tenant_share: TenantLoopShare | None = (
-            None  # set if tenants share the port with other clients
-        )
+        # Set if tenants share the port with other clients.
+        self.tenant_share: TenantLoopShare | None = None
         self.budget: RequestMemoryBudget | None = None  # charged for unread input
         self.tenant_paths: tuple[str, ...] = ()  # see ``H2Config``
         self._transport: BufferedTransport
@@ -370,7 +365,6 @@ class Http1Protocol(asyncio.Protocol):
         except Exception as error:
             self._report(path, error)
             return await self._send_error(exchange, INTERNAL_SERVER_ERROR, "internal error")
-        self._observer.on_response(exchange.status)
         return True
 
     async def _send_error(
@@ -381,15 +375,16 @@ class Http1Protocol(asyncio.Protocol):
                 await exchange.flush_head()
             self._transport.abort()  # a truncated response must not look complete
             return False
-        await exchange.send_error(status, reason)
-        self._observer.on_response(status)
+        text = f"{reason}\n".encode()
+        await exchange.start(status, [("content-type", PLAIN_TEXT)], body_bytes=len(text))
+        await exchange.write(text)
+        await exchange.finish()
         return True
 
     async def _reject_request(self, status: int, reason: str) -> None:
         response = encode_error_response(self._connection, status, reason)
         if response:
             await self._transport.write(response)
-            self._observer.on_response(status)
             await self._linger()
 
     async def _linger(self) -> None:
@@ -398,9 +393,6 @@ class Http1Protocol(asyncio.Protocol):
 
 
 class _NullObserver:
-    def on_response(self, status: int) -> None:
-        """Ignore the event."""
-
     def on_client_dropped(self, reason: str) -> None:
         """Ignore the event."""
 
@@ -728,7 +720,7 @@ class H11Exchange:
             self.close_after = True
             fields.append(("connection", "close"))
         encoded = [(name.encode("ascii"), value.encode("utf-8")) for name, value in fields]
-        head = h11.Response(status_code=status, headers=encoded, reason=_reason_phrase(status))
+        head = h11.Response(status_code=status, headers=encoded, reason=reason_phrase(status))
         data = self._connection.send(head)
         self.status = status
         self._body.timeout.is_disabled = True
@@ -747,13 +739,6 @@ class H11Exchange:
         """
         await self._wire.write(self._connection.send(h11.EndOfMessage()) or b"")
 
-    async def send_error(self, status: int, reason: str) -> None:
-        """Send a complete plain-text error response."""
-        text = f"{reason}\n".encode()
-        await self.start(status, [("content-type", PLAIN_TEXT)], body_bytes=len(text))
-        await self.write(text)
-        await self.finish()
-
 
 def encode_error_response(connection: h11.Connection, status: int, reason: str) -> bytes:
     """Return the encoded error response to an invalid request, or b"" if a response has started."""
@@ -767,18 +752,11 @@ def encode_error_response(connection: h11.Connection, status: int, reason: str) 
         ("connection", "close"),
     ]
     events: tuple[h11.Event, ...] = (
-        h11.Response(status_code=status, headers=headers, reason=_reason_phrase(status)),
+        h11.Response(status_code=status, headers=headers, reason=reason_phrase(status)),
         h11.Data(data=body),
         h11.EndOfMessage(),
     )
     return b"".join(connection.send(event) or b"" for event in events)
-
-
-def _reason_phrase(status: int) -> str:
-    try:
-        return HTTPStatus(status).phrase
-    except ValueError:
-        return ""  # unregistered status codes are valid
 
 
 def _split_target(request: h11.Request) -> tuple[str, str]:

@@ -29,7 +29,6 @@ _SLOW_PATH_HEADERS: Final = frozenset({"transfer-encoding", "expect", "upgrade",
 _END: Final = b"\r\n\r\n"
 _MAX_LENGTH_DIGITS: Final = 9
 _MAX_CACHED_HEAD_BYTES: Final = 1024
-_PLAIN_TEXT: Final = "text/plain; charset=utf-8"
 
 
 class ResponseWriter(Protocol):
@@ -144,13 +143,6 @@ class FastPathExchange:
         head, self._head = self._head, b""
         await self._writer.write(head)
 
-    async def send_error(self, status: int, reason: str) -> None:
-        """Send a complete plain-text error response."""
-        text = f"{reason}\n".encode()
-        await self.start(status, [("content-type", _PLAIN_TEXT)], body_bytes=len(text))
-        await self.write(text)
-        await self.finish()
-
 
 @lru_cache(maxsize=1)
 def _date(now_s: int) -> str:
@@ -160,11 +152,18 @@ def _date(now_s: int) -> str:
 @lru_cache(maxsize=64)
 def _response_prefix(status: int, headers: tuple[tuple[str, str], ...]) -> str:
     """Return the status line and headers of a response. Cached, because they often repeat."""
-    try:
-        phrase = HTTPStatus(status).phrase
-    except ValueError:
-        phrase = ""  # unregistered status codes are valid
-    lines = [f"HTTP/1.1 {status} {phrase}", *(f"{name}: {value}" for name, value in headers)]
+    lines = [
+        f"HTTP/1.1 {status} {reason_phrase(status)}",
+        *(f"{name}: {value}" for name, value in headers),
+    ]
     if any("\r" in line or "\n" in line for line in lines):
         raise ValueError("a header has more than one line")
     return "\r\n".join([*lines, ""])
+
+
+def reason_phrase(status: int) -> str:
+    """Return the text after a status code, such as "Not Found"; empty for an unregistered code."""
+    try:
+        return HTTPStatus(status).phrase
+    except ValueError:
+        return ""

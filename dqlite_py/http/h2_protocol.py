@@ -95,9 +95,8 @@ class H2Protocol(asyncio.Protocol):
         self._sender = self.connection.sender
         self._transport: asyncio.Transport | None = None
         self._is_flush_scheduled = self._is_closing = False
-        self._is_processing = self._needs_flush = (
-            False  # output of a time slice is flushed at its end
-        )
+        # Output of a time slice is flushed at its end.
+        self._is_processing = self._needs_flush = False
         self._lingering: LingeringClose | None = None  # set once all output is written
         self._is_close_counted = False
         self._skips_linger = False  # the peer has closed, or its slot is needed now
@@ -400,7 +399,7 @@ class H2Protocol(asyncio.Protocol):
     def on_connection_failed(self, code: ErrorCode, reason: str) -> None:
         """Write the GOAWAY frame and close the connection."""
         if code is not ErrorCode.NO_ERROR and not self._is_close_counted:
-            self._connections.count_protocol_error(code)
+            self._connections.count_event(code.name.lower())
         if self._transport is not None and self._lingering is None:
             self._transport.write(self.connection.data_to_send())
             self._close_after_flush(self._transport)
@@ -415,7 +414,7 @@ class H2Protocol(asyncio.Protocol):
 
     def count_dropped_request(self, reason: str) -> None:
         """Count a request that the server dropped."""
-        self._connections.count_dropped_request(reason)
+        self._connections.count_event(reason)
 
     # --- writing ---
 

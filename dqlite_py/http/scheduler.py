@@ -95,9 +95,8 @@ class HandlerPacer:
     def __init__(self) -> None:
         # In round-robin order.
         self.pending_by_client: dict[object, deque[Callable[[], object]]] = {}
-        self._remaining = (
-            MAX_HANDLERS_PER_ITERATION  # in this iteration; 0 while any work is pending
-        )
+        # In this iteration; 0 while any work is pending.
+        self._remaining = MAX_HANDLERS_PER_ITERATION
         self._scheduled = False
 
     def submit(self, client: object, work: Callable[[], object]) -> None:

@@ -25,9 +25,8 @@ from dqlite_py.kv.store import (
 )
 from dqlite_py.replica.contract import SqlConnection
 
-MAX_KEY_VALUE_BYTES: Final = (
-    16_000  # key and value together, so that every length fits in a two-byte varint
-)
+# Key and value together, so that every length fits in a two-byte varint.
+MAX_KEY_VALUE_BYTES: Final = 16_000
 
 
 def _varint_table(high_bit: int) -> bytes:

@@ -172,7 +172,7 @@ class PointReadBatcher:
             if promise.done():
                 continue
             if is_backpressured(client):
-                # backpressure: the client must read earlier responses first.
+                # The client must read earlier responses first.
                 promise.set_exception(InlineReadUnavailable())
             else:
                 batch.append(pending_read)

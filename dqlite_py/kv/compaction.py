@@ -38,9 +38,8 @@ _HAS_MIN_ROWS_SQL = "SELECT COUNT(*)=?1 FROM (SELECT key FROM revisions ORDER BY
 _SAMPLE_SQL = """SELECT COUNT(*), MAX(id)
     FROM (SELECT id FROM revisions WHERE id>=? ORDER BY id LIMIT 256)"""
 _SAMPLE_COUNT = 16  # number of positions in the history that are sampled
-_SEEK_TO_SCAN_COST_RATIO = (
-    10  # cost of looking up a key's other rows, relative to scanning one index entry
-)
+# Cost of looking up a key's other rows, relative to scanning one index entry.
+_SEEK_TO_SCAN_COST_RATIO = 10
 
 
 def set_compact_revision(

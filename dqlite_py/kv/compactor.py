@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import aclosing
+from dataclasses import dataclass
 from typing import Protocol
 
 from dqlite_py import errors
@@ -251,37 +252,31 @@ class RevisionCompactionPolicy:
         self._last_revision = revision
 
 
+@dataclass(eq=False)
 class AutoCompactor:
     """The task that requests compactions according to a policy while this member is the leader."""
 
-    def __init__(
-        self,
-        replica: ReplicaPort,
-        machine: EtcdStateMachine,
-        policy: CompactionPolicy,
-        now_s: Callable[[], float],
-    ) -> None:
-        self._replica = replica
-        self._machine = machine
-        self._policy = policy
-        self._now_s = now_s
+    replica: ReplicaPort
+    machine: EtcdStateMachine
+    policy: CompactionPolicy
+    now_s: Callable[[], float]
 
     async def run(self) -> None:
         """Evaluate the policy once per interval and compact when it says so, until cancelled."""
-        policy = self._policy
+        policy = self.policy
         while True:
-            policy.sample_revision(self._machine.revision)
+            policy.sample_revision(self.machine.revision)
             await asyncio.sleep(policy.interval_s)
-            if not self._replica.is_leader:
+            if not self.replica.is_leader:
                 continue
-            revision = policy.target_revision(self._machine.revision, self._now_s())
+            revision = policy.target_revision(self.machine.revision, self.now_s())
             if revision > 0:
                 await self._compact(revision)
 
     async def _compact(self, revision: int) -> None:
         request = rpc_pb2.CompactionRequest(revision=revision)
         try:
-            await self._replica.write(KvCommand(KvCommandKind.COMPACT, request))
+            await self.replica.write(KvCommand(KvCommandKind.COMPACT, request))
         except errors.Compacted:
             pass  # a client has already compacted this revision
         except errors.DqliteError as failure:
@@ -290,7 +285,7 @@ class AutoCompactor:
             return
         else:
             logger.info("auto compaction", extra={"revision": revision})
-        self._policy.record_compaction(revision, self._now_s())
+        self.policy.record_compaction(revision, self.now_s())
 
 
 # --- metrics --------------------------------------------------------------------------------------

@@ -15,12 +15,10 @@ from dqlite_py.pb import rpc_pb2
 
 MAX_CACHED_RANGES = 1000
 MIN_KEYS_TO_CACHE = 1000  # smaller ranges are just as fast to count again
-MAX_CACHED_RANGE_KEY_BYTES = (
-    4096  # limit on the key plus the range end; requests may have longer ones
-)
-CHANGE_TO_KEY_COST_RATIO = (
-    4  # worst-case cost of examining one change, relative to counting one key
-)
+# Limit on the key plus the range end; requests may have longer ones.
+MAX_CACHED_RANGE_KEY_BYTES = 4096
+# worst-case cost of examining one change, relative to counting one key.
+CHANGE_TO_KEY_COST_RATIO = 4
 
 
 class KeyCountCache:

@@ -30,14 +30,7 @@ from dqlite_py.kv.committed_reader import CommittedReader, gather_pair
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.range_encoding import encode_key_value
 from dqlite_py.kv.ranges import require_readable_revision
-from dqlite_py.kv.store import (
-    MAIN_REVISION_SHIFT,
-    OPEN_RANGE_END,
-    SUB_REVISION_LIMIT,
-    SUB_REVISION_SHIFT,
-    TOMBSTONE_BIT,
-    RevisionView,
-)
+from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.pb import kv_pb2, rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
@@ -234,7 +227,12 @@ def _initial_progress(view: RevisionView, revision: int, compact_revision: int) 
     keep_bound = store.row_id_bound(revision)
     if not list(
         store.select_range(
-            view.session, OPEN_RANGE_END, OPEN_RANGE_END, keep_bound, limit=1, with_value=False
+            view.session,
+            store.OPEN_RANGE_END,
+            store.OPEN_RANGE_END,
+            keep_bound,
+            limit=1,
+            with_value=False,
         )
     ):
         keep_bound = store.row_id_bound(compact_revision)
@@ -362,7 +360,7 @@ def _encode_rows_in_python(
             continue
         main, sub = (
             row_id >> MAIN_REVISION_SHIFT,
-            row_id >> SUB_REVISION_SHIFT & (SUB_REVISION_LIMIT - 1),
+            row_id >> store.SUB_REVISION_SHIFT & (store.SUB_REVISION_LIMIT - 1),
         )
         if row_id & TOMBSTONE_BIT:
             change = b"t" + kv_pb2.KeyValue(key=key).SerializeToString()

@@ -141,14 +141,14 @@ def execute_index_statement(session: SqlConnection, sql: str) -> None:
 def _check_limits(session: SqlConnection, count: int) -> None:
     if count >= MAX_INDEXES:
         message = f"etcd's keyspace may have {MAX_INDEXES} indexes"
-        raise StatementError(code=SQLITE_FULL, message=message, statement=0, offset=-1)
+        raise statement_error(message, SQLITE_FULL)
     size = fetch_first_row(session, _USED_BYTES_SQL)
     assert size is not None
     if size[0] > MAX_INDEXABLE_DB_BYTES:
         message = (
             f"an index can be made while etcd's database has up to {MAX_INDEXABLE_DB_BYTES} bytes"
         )
-        raise StatementError(code=SQLITE_FULL, message=message, statement=0, offset=-1)
+        raise statement_error(message, SQLITE_FULL)
 
 
 def _create(session: SqlConnection, index: ExpressionIndex) -> None:
@@ -185,9 +185,9 @@ def _drop(session: SqlConnection, index: ExpressionIndex) -> None:
 
 
 # --- expressions ----------------------------------------------------------------------------------
-def statement_error(message: str) -> StatementError:
+def statement_error(message: str, code: int = SQLITE_ERROR) -> StatementError:
     """Build a StatementError that refers to the whole statement, not to a position in it."""
-    return StatementError(code=SQLITE_ERROR, message=message, statement=0, offset=-1)
+    return StatementError(code=code, message=message, statement=0, offset=-1)
 
 
 def compile_index_expression(expression: str, row: str) -> str:

@@ -20,9 +20,8 @@ from dqlite_py.replica.contract import ReplicaPort
 logger = logging.getLogger(__name__)
 
 PUT_OVERHEAD_BYTES = 256
-ALLOWANCE_DIVISOR = (
-    1024  # requests may use 1/1024 of the free quota before the size is checked again
-)
+# Requests may use 1/1024 of the free quota before the size is checked again.
+ALLOWANCE_DIVISOR = 1024
 LEASE_COST_BYTES = 64
 
 

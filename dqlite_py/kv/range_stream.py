@@ -32,9 +32,8 @@ from dqlite_py.replica.contract import ReplicaPort
 
 T = TypeVar("T")
 P = TypeVar("P", RangeMeasurement, EncodedRangeRows)
-MAX_ROWS_PER_KEY: Final = (
-    64  # limit on the assumed number of history rows per key when sizing a part
-)
+# Limit on the assumed number of history rows per key when sizing a part.
+MAX_ROWS_PER_KEY: Final = 64
 _Request = rpc_pb2.RangeRequest
 
 

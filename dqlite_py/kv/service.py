@@ -14,15 +14,8 @@ from dqlite_py import errors
 from dqlite_py.auth.cache import store_token_request
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import AuthState, Caller
-from dqlite_py.kv import permissions, range_pins, ranges, txn, validation
-from dqlite_py.kv.commands import (
-    KIND_BY_REQUEST_TYPE,
-    CompareAndPut,
-    ExpireTokensRequest,
-    KvCommand,
-    KvCommandKind,
-    as_compare_and_put,
-)
+from dqlite_py.kv import commands, permissions, range_pins, ranges, txn, validation
+from dqlite_py.kv.commands import CompareAndPut, KvCommand, KvCommandKind, as_compare_and_put
 from dqlite_py.kv.committed_reader import CommittedReader, InlineReadUnavailable, PointReadBatcher
 from dqlite_py.kv.count_cache import KeyCountCache
 from dqlite_py.kv.hashkv import hash_at_compaction, hash_kv
@@ -370,7 +363,7 @@ class AuthCommandWriter:
 
         Raises an AuthRefusal.
         """
-        kind = KIND_BY_REQUEST_TYPE[type(request)]
+        kind = commands.KIND_BY_REQUEST_TYPE[type(request)]
         return self._replica.write(KvCommand(kind, request, caller=caller))
 
     async def store(self, caller: Caller, sha256: bytes) -> None:
@@ -384,5 +377,5 @@ class AuthCommandWriter:
         Raises LeaderChanged instead of forwarding if this is not the leader.
         """
         await self._replica.write(
-            KvCommand(KvCommandKind.TOKEN_EXPIRE, ExpireTokensRequest(tuple(hashes)))
+            KvCommand(KvCommandKind.TOKEN_EXPIRE, commands.ExpireTokensRequest(tuple(hashes)))
         )

@@ -39,9 +39,8 @@ META_COMPACT_CURSOR = "compact_cursor"  # compaction has examined all rows below
 META_COMPACT_FINISHED = "compact_finished"  # all obsolete rows below this revision are deleted
 # Followed by a compact revision; holds the previous compact revision.
 PREVIOUS_COMPACTION_PREFIX = "compacted_since/"
-COMPACTION_HASH_PREFIX = (
-    "compacted_hash/"  # followed by a compact revision; holds its HashKV result
-)
+# Followed by a compact revision; holds its HashKV result.
+COMPACTION_HASH_PREFIX = "compacted_hash/"
 META_DOWNGRADE_TARGET = "downgrade_target"  # see ``maintenance``; 0 if no downgrade is in progress
 
 _TABLES = (

@@ -25,17 +25,15 @@ from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
 from dqlite_py.replica.contract import SqlConnection
 
 MAX_IDS_PER_PASS: Final = 1 << 19  # ids held in memory, 8 bytes each; another pass finds the rest
-_INDEX_ENTRIES_PER_READ: Final = (
-    20_000  # rounded up to the end of a key; about 15 ms on a reader thread
-)
+# Rounded up to the end of a key; about 15 ms on a reader thread.
+_INDEX_ENTRIES_PER_READ: Final = 20_000
 _IDS_PER_SORT: Final = 10_000  # each id takes 40 bytes while it is being sorted
 _SAMPLE_STRIDE: Final = 100  # every 100th id is used to estimate the distribution
 _DENSITY_SAMPLE_ROWS: Final = 256  # obsolete rows in one sample of the density
 _DENSITY_SCAN_ROWS: Final = 10 * _DENSITY_SAMPLE_ROWS  # limit on the rows scanned for one sample
 _DENSITY_SAMPLES: Final = 8  # number of intervals between samples
-_MIN_BAND_GAIN: Final = (
-    1.05  # smaller bands must gain this factor, because they read more table pages
-)
+# Smaller bands must gain this factor, because they read more table pages.
+_MIN_BAND_GAIN: Final = 1.05
 _MAX_STEP_ROWS: Final = 3000  # about 20 ms on the writer thread
 _PAGE_BYTES: Final = 4096
 _ROW_OVERHEAD_BYTES: Final = 25  # size of a table row without its key and value

@@ -8,9 +8,8 @@ from dataclasses import dataclass, field
 from dqlite_py import errors
 from dqlite_py.pb import rpc_pb2
 
-ETCD_REQUEST_HEADER_BYTES = (
-    13  # the request header in etcd's log, which mostly has an id of nine bytes
-)
+# The request header in etcd's log, which mostly has an id of nine bytes.
+ETCD_REQUEST_HEADER_BYTES = 13
 CALLER_OVERHEAD_BYTES = 4  # in addition to the length of the user name
 
 _SORT_ORDERS = frozenset(rpc_pb2.RangeRequest.SortOrder.values())

@@ -42,13 +42,6 @@ _KEEP_ALIVE_CALL = "lease.keep_alive"
 _RENEW_BATCH_CALL = "lease.renew"
 _TIME_TO_LIVE_CALL = "lease.time_to_live"
 _RETRY_DELAY_S = 0.05
-_LEADERLESS_ERRORS = (
-    errors.NoLeader,
-    errors.NotLeader,
-    errors.LeaderChanged,
-    errors.PeerUnreachable,
-    errors.ConnectionLost,
-)
 
 logger = logging.getLogger(__name__)
 
@@ -163,9 +156,8 @@ class LeaseExpirer:
         self._lessor = lessor
         self._now_s = now_s
         self._leading_term: int | None = None
-        self._leadership_count = (
-            0  # incremented on each start, which can happen twice within one Raft term
-        )
+        # Incremented on each start, which can happen twice within one Raft term.
+        self._leadership_count = 0
         # Changes applied while the table is being loaded.
         self._changes_during_load: list[tuple[int, int]] | None = None
         self._promoted = False
@@ -387,9 +379,8 @@ class LeaseService:
         self._renewals = RenewalBatcher(
             partial(self._call_leader, _RENEW_BATCH_CALL), self._renew_one
         )
-        self.renewed_total = (
-            0  # renewals that this member has served as leader since the process started
-        )
+        # Renewals that this member has served as leader since the process started.
+        self.renewed_total = 0
         replica.register_call(_RENEW_BATCH_CALL, self._serve_renewals)
         replica.register_call(_KEEP_ALIVE_CALL, self._serve_keep_alive)
         replica.register_call(_TIME_TO_LIVE_CALL, self._serve_time_to_live)
@@ -500,7 +491,7 @@ class LeaseService:
                 while True:
                     try:
                         return await self._replica.call_leader(method, payload, self._timeout_s)
-                    except _LEADERLESS_ERRORS:
+                    except errors.LEADERLESS_ERRORS:
                         await asyncio.sleep(_RETRY_DELAY_S)
         except TimeoutError:
             raise errors.RequestTimeout from None

@@ -55,18 +55,13 @@ class FairQuota:
     """
 
     def __init__(self, capacity: int) -> None:
-        self._free = capacity
+        self.free = capacity  # negative after an acquisition larger than what was left
         self._held: dict[Tenant | str, int] = {}  # by tenant, and by the name of a user
         self._waiters: dict[Tenant, deque[tuple[int, asyncio.Future[None]]]] = {}
 
-    @property
-    def free(self) -> int:
-        """The unused capacity. It is negative after an acquisition larger than what was left."""
-        return self._free
-
     def try_acquire(self, tenant: Tenant, amount: int = 1) -> bool:
         """Acquire ``amount`` if the tenant is below its share; return whether that succeeded."""
-        held, free, user = self._held, self._free, tenant.user
+        held, free, user = self._held, self.free, tenant.user
         own = held.get(tenant, 0)
         if own >= free:
             return False
@@ -76,7 +71,7 @@ class FairQuota:
                 return False
             held[user] = of_user + amount
         held[tenant] = own + amount
-        self._free = free - amount
+        self.free = free - amount
         return True
 
     def acquire_or_raise(self, tenant: Tenant, amount: int = 1) -> None:
@@ -107,7 +102,7 @@ class FairQuota:
             rest = held.pop(account, 0) - amount
             if rest:
                 held[account] = rest
-        self._free += amount
+        self.free += amount
         while self._waiters and any(map(self._grant_next, list(self._waiters))):
             pass
 

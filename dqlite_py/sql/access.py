@@ -11,6 +11,8 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from google.protobuf.message import Message
+
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import RevocableGrant
 from dqlite_py.auth.refusals import PermissionDenied
@@ -20,9 +22,8 @@ from dqlite_py.replica.contract import ReplicaPort
 
 AUTH_KEY_PREFIX = b"dqlite/sql/"
 APPLIED_INDEX_BYTES = 8  # of the applied index that precedes the leader's response to a write
-CONNECTION_PROBE_SQL = (
-    "SELECT 1"  # every released driver sends it to connect and to learn the version
-)
+# Every released driver sends it to connect and to learn the version.
+CONNECTION_PROBE_SQL = "SELECT 1"
 
 
 def require_read_permission(state: AuthState, caller: Caller | None, database: str) -> None:
@@ -85,6 +86,11 @@ def create_write_grant(
 def unpack_caller(packed: Any) -> Caller | None:
     """Decode the caller's identity from a request that another member has forwarded."""
     return None if packed is None else Caller(str(packed[0]), int(packed[1]))
+
+
+def encode_write_reply(replica: ReplicaPort, response: Message) -> bytes:
+    """Serialize the leader's response to a forwarded write, with its applied index in front."""
+    return replica.applied_index.to_bytes(APPLIED_INDEX_BYTES, "big") + response.SerializeToString()
 
 
 async def wait_for_own_write(replica: ReplicaPort, index: int, timeout_s: float) -> None:

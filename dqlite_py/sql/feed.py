@@ -134,9 +134,8 @@ class FeedReader:
         self._position = _FeedPosition(*feeds.parse_position(since)) if since else None
         self._seen_index = 0  # the database's newest log index before the last read
         self._has_caught_up = False
-        self._ticket: AdmissionTicket | None = (
-            None  # taken at the first read, when the user is known
-        )
+        # Taken at the first read, when the user is known.
+        self._ticket: AdmissionTicket | None = None
 
     def close(self) -> None:
         """Release this reader's share of the member's quota of feeds."""

@@ -75,11 +75,7 @@ def find_record(
             raise InvalidKey
         if stored_key < key:
             # An earlier release may have added this row after a higher one, which has expired.
-            if (
-                name is None
-                and int(version) // 2
-                < IdempotencyTable.load(session, RETAINED_ENTRIES).min_valid_index
-            ):
+            if name is None and int(version) // 2 < _load_table(session).min_valid_index:
                 raise KeyForgotten
             return None
         if stored_key > key:  # the client has gone on to a later request
@@ -89,9 +85,7 @@ def find_record(
         if stored != expected_fingerprint:
             raise InvalidKey
         return entry, response
-    if int(version) // 2 < IdempotencyTable.load(session, RETAINED_ENTRIES).min_valid_index_for(
-        sequenced, user
-    ):
+    if int(version) // 2 < _load_table(session).min_valid_index_for(sequenced, user):
         raise KeyForgotten
     return None
 
@@ -127,7 +121,7 @@ def store_record(
     ``last_index`` is the index of the last entry that changed the database. ``run_cleanup`` adds
     one cleanup step, which should happen once per log entry.
     """
-    table = IdempotencyTable.load(session, RETAINED_ENTRIES)
+    table = _load_table(session)
     table.put(key, last_index, request_fingerprint, response, user)
     if run_cleanup:
         table.run_cleanup_step(last_index, RETAINED_ENTRIES)
@@ -139,16 +133,20 @@ def migrate_table(session: SqliteConnection) -> bool:
         "SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'"
     ).fetchall():
         return False
-    IdempotencyTable.load(session, RETAINED_ENTRIES)
+    _load_table(session)
     return True
 
 
 def prepare_table_for_copy(session: SqliteConnection) -> None:
     """Make the next write measure the table again, because a copy of its rows needs fewer pages."""
     if migrate_table(session):
-        IdempotencyTable.load(session, RETAINED_ENTRIES).schedule_cleanup()
+        _load_table(session).schedule_cleanup()
 
 
 def stored_bytes(session: SqliteConnection) -> int:
     """Return the size of the pages that hold idempotency records, which the quota excludes."""
     return IdempotencyTable.load_read_only(session)[0].file_bytes
+
+
+def _load_table(session: SqliteConnection) -> IdempotencyTable:
+    return IdempotencyTable.load(session, RETAINED_ENTRIES)

@@ -16,6 +16,7 @@ import resource
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
@@ -56,14 +57,12 @@ class _QueuedQuery(NamedTuple):
     client: object | None
 
 
+@dataclass(eq=False, slots=True)
 class _QueryProfile:
     """The state that decides whether one SQL text may run inline on one database."""
 
-    __slots__ = ("size_bits", "trials_left")
-
-    def __init__(self) -> None:
-        self.trials_left = TRIAL_RUNS
-        self.size_bits = -1  # bit length of the database's size at the last check
+    trials_left: int = TRIAL_RUNS
+    size_bits: int = -1  # bit length of the database's size at the last check
 
 
 class InlineQueryRunner:

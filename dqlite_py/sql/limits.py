@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from dqlite_py.sqlite.readers import is_read_cancelled
@@ -46,22 +45,11 @@ class CpuDeadline:
     The methods that the executing thread calls may block until its tenant gets the next time slice.
     """
 
-    __slots__ = ("_ends_s", "_limit_s", "_tenant", "_thread", "_used_s", "stopped")
+    __slots__ = ("_ends_s", "_limit_s", "_tenant", "_thread", "stopped")
 
-    def __init__(
-        self,
-        requested_ms: int,
-        limit_s: float,
-        cpu_time_s: Callable[[], float] = time.thread_time,
-        *,
-        tenant: str = "",
-    ) -> None:
-        """``requested_ms`` is the client's own limit, or 0 for none; ``limit_s`` caps it.
-
-        ``cpu_time_s`` returns the CPU time of the calling thread.
-        """
+    def __init__(self, requested_ms: int, limit_s: float, *, tenant: str = "") -> None:
+        """``requested_ms`` is the client's own limit, or 0 for none; ``limit_s`` caps it."""
         self._limit_s = min(requested_ms / 1000 or limit_s, limit_s)
-        self._used_s = cpu_time_s
         self._tenant = tenant
         self._ends_s: float | None = 0.0
         self._thread = (0, 0)  # the executing thread's CPU clock and native ID
@@ -71,7 +59,7 @@ class CpuDeadline:
         """Start counting CPU time now. Must be called by the thread that runs the statements."""
         wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
-        self._ends_s = self._used_s() + self._limit_s
+        self._ends_s = time.thread_time() + self._limit_s
 
     def start_lazily(self) -> None:
         """Start counting at the first call of ``is_expired``, which SQLite makes after a few ms.
@@ -90,7 +78,7 @@ class CpuDeadline:
             return self.stopped
         if not self.stopped:
             wait_for_slice(self._tenant, self._is_cancelled)
-        return self.stopped or self._used_s() > self._ends_s
+        return self.stopped or time.thread_time() > self._ends_s
 
     def _is_cancelled(self) -> bool:
         return self.stopped or STATEMENT_SUPERVISOR.is_interrupted(self) or is_read_cancelled()
@@ -101,7 +89,7 @@ class CpuDeadline:
         Never blocks.
         """
         clock_id, thread_id = self._thread
-        if self.stopped or not thread_id or self._used_s is not time.thread_time:
+        if self.stopped or not thread_id:
             return self.stopped
         try:
             used_s = time.clock_gettime(clock_id)

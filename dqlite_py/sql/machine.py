@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
@@ -41,6 +41,7 @@ from dqlite_py.sqlite.user.statements import (
 )
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
 
+T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 MAX_RESULT_BYTES: Final = 2 << 20  # per request; gRPC clients accept 4 MiB by default
@@ -342,6 +343,14 @@ def report_bug(error: Exception) -> StatementError:
     """
     log.error("a request of SQL met a defect; it is refused", exc_info=error)
     return request_error(SQLITE_INTERNAL, "the server can not execute this")
+
+
+def catch_bugs(job: Callable[..., T], *arguments: object) -> T:
+    """Run a job on a client's SQL or file. If it meets a bug, fail the request, not the server."""
+    try:
+        return job(*arguments)
+    except BUG_EXCEPTIONS as error:
+        raise report_bug(error) from error
 
 
 def database_size_bytes(session: SqlConnection) -> int:

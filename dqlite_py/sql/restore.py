@@ -11,26 +11,16 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Any, Final
 
 import msgpack
 
+from dqlite_py import errors
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.state import Caller
-from dqlite_py.errors import (
-    DqliteError,
-    LeaderChanged,
-    NoLeader,
-    NotLeader,
-    PeerFailed,
-    PeerUnreachable,
-    RequestTimeout,
-    RequestTooLarge,
-    TooManyRequests,
-    TransactionEnded,
-)
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
@@ -42,7 +32,7 @@ from dqlite_py.sql.access import require_write_permission, unpack_caller, wait_f
 from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.client_liveness import PollWhileWaiting
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
-from dqlite_py.sql.machine import BUG_EXCEPTIONS, SqlOutcome, report_bug
+from dqlite_py.sql.machine import SqlOutcome, catch_bugs
 from dqlite_py.sqlite.replacement import ReplacementSource
 from dqlite_py.sqlite.user.restore import (
     SQLITE_BUSY,
@@ -60,7 +50,6 @@ from dqlite_py.sqlite.user.statements import (
     StatementError,
 )
 
-T = TypeVar("T")
 RESTORE_STEP_CALL: Final = "sql.restore"
 RESTORE_ABORT_CALL: Final = "sql.restore.abort"
 MAX_UPLOADS: Final = 8  # concurrent uploads on the leader; each has a thread
@@ -70,24 +59,18 @@ _SHORT_CALL_S: Final = 1.0
 _ID_BYTES: Final = 16
 
 
+@dataclass(eq=False)
 class _SpooledUpload:
     """The state and temporary file of one upload on the leader."""
 
-    def __init__(
-        self,
-        begin: pb.RestoreRequest.Begin,
-        scratch: ScratchDirectory,
-        page_size: int,
-        tenant: Tenant,
-    ) -> None:
-        self.tenant = tenant
-        self.begin = begin
-        self.scratch = scratch
-        self.page_size = page_size
-        self.size_bytes = 0
-        self.digest = sha256()
-        self.expiry: asyncio.TimerHandle | None = None
-        self.cpu_deadline: CpuDeadline | None = None  # set once the commit has begun
+    begin: pb.RestoreRequest.Begin
+    scratch: ScratchDirectory
+    page_size: int
+    tenant: Tenant
+    size_bytes: int = 0
+    digest: Any = field(default_factory=sha256)
+    expiry: asyncio.TimerHandle | None = None
+    cpu_deadline: CpuDeadline | None = None  # set once the commit has begun
 
     def create(self) -> None:
         """(worker) Create the empty file. Raises StatementError."""
@@ -148,7 +131,7 @@ class RestoreService:
         request = pb.RestoreRequest.FromString(data)
         try:
             if not self._replica.is_leader:
-                raise NotLeader
+                raise errors.NotLeader
             if request.HasField("begin"):
                 await self._begin(upload_id, request.begin, unpack_caller(caller))
             response = await self._continue(upload_id, request, unpack_caller(caller))
@@ -171,7 +154,7 @@ class RestoreService:
         tenant, free = tenant_of(caller, begin.database), MAX_UPLOADS - len(self._uploads)
         of_user = sum(one.tenant.user == tenant.user for one in self._uploads.values())
         if free <= 0 or (tenant.user and of_user >= free):  # leave slots for other users
-            raise TooManyRequests
+            raise errors.TooManyRequests
         self._discard(upload_id)
         self._uploads[upload_id] = _SpooledUpload(
             begin, databases.new_scratch_directory(), page_size, tenant
@@ -182,7 +165,7 @@ class RestoreService:
     ) -> pb.RestoreResponse:
         upload = self._uploads.get(upload_id)
         if upload is None:  # it has expired, or this member has restarted
-            raise NotLeader
+            raise errors.NotLeader
         if upload.expiry is not None:
             upload.expiry.cancel()
         loop = asyncio.get_running_loop()
@@ -196,7 +179,7 @@ class RestoreService:
         state = await self._auth_cache.committed_state()
         require_write_permission(state, caller, upload.begin.database)
         if upload_id not in self._uploads:
-            raise NotLeader
+            raise errors.NotLeader
         upload.expiry.cancel()
         try:
             upload.verify(request.commit)
@@ -231,19 +214,17 @@ class RestoreService:
 
         def prepare() -> int:
             cpu_deadline.start()
-            return _catch_bugs(partial(image.prepare, upload.page_size))
+            return catch_bugs(image.prepare, upload.page_size)
 
         size_bytes = await upload.scratch.run(prepare)
         await self._replica.require_space(size_bytes)
         transaction = await self._acquire_writer(upload.begin.database)
         last = partial(_replacement, upload, user, image, transaction, cpu_deadline)
         try:
-            outcome = await transaction.commit_replacement(
-                lambda session: _catch_bugs(partial(last, session))
-            )
-        except TransactionEnded:
-            raise NotLeader from None
-        except RequestTooLarge:
+            outcome = await transaction.commit_replacement(partial(catch_bugs, last))
+        except errors.TransactionEnded:
+            raise errors.NotLeader from None
+        except errors.RequestTooLarge:
             raise restore_error(SQLITE_FULL, "the leader's disk is full") from None
         version: int = outcome.response.version
         return version
@@ -256,19 +237,11 @@ class RestoreService:
                     return await self._replica.databases.begin_transaction(
                         name, self._limits.transaction_idle_s
                     )
-            except (LeaderChanged, TransactionEnded):
-                raise NotLeader from None
-            except RequestTimeout:
+            except (errors.LeaderChanged, errors.TransactionEnded):
+                raise errors.NotLeader from None
+            except errors.RequestTimeout:
                 continue
         raise restore_error(SQLITE_BUSY, "the database is locked by another writer")
-
-
-def _catch_bugs(job: Callable[[], T]) -> T:
-    """Run a job on an upload. If the file triggers a bug, fail the restore and not the server."""
-    try:
-        return job()
-    except BUG_EXCEPTIONS as error:
-        raise report_bug(error) from error
 
 
 def _page_size(session: SqlConnection) -> int:
@@ -355,13 +328,13 @@ class RestoreProxy:
         payload = msgpack.packb([caller, self._id, request.SerializeToString()])
         try:
             packed = await self._send(payload, commits=kind == "commit")
-        except PeerFailed as error:
+        except errors.PeerFailed as error:
             if not error.detail.startswith("unknown call "):
                 raise
             remedy = "upgrade it, or move the leadership with `dqlite-py leader move`"
             return _error_response(SQLITE_ERROR, f"the leader runs an older release; {remedy}")
-        except (NotLeader, PeerUnreachable):
-            raise NoLeader from None
+        except (errors.NotLeader, errors.PeerUnreachable):
+            raise errors.NoLeader from None
         leader_id, index, data = msgpack.unpackb(packed)
         response = pb.RestoreResponse.FromString(data)
         self._leader_id = 0 if response.version or response.HasField("error") else leader_id
@@ -382,7 +355,7 @@ class RestoreProxy:
         """Make the leader delete an unfinished upload. Does nothing after the last response."""
         leader_id, self._leader_id = self._leader_id, 0
         if leader_id:
-            with suppress(DqliteError):  # the upload then expires on the leader
+            with suppress(errors.DqliteError):  # the upload then expires on the leader
                 await self._replica.call_member(
                     leader_id, RESTORE_ABORT_CALL, self._id, _SHORT_CALL_S
                 )

@@ -208,7 +208,7 @@ class ResultStream:
             return True
         if self._pending_rows and now_s - self._last_flush_s > MAX_CHUNK_DELAY_S:
             if self._fits_in_memory(sum(map(len, self._pending_rows))):
-                # Otherwise the client has a backlog.
+                # The rows fit in memory, so the client has no backlog.
                 self._flush_chunk(now_s)
         elif self._produced_bytes and self._flow is not None and not self._flow.has_sent_rows:
             self._notify_consumer()  # the rows had to wait for the query's snapshot to be committed

@@ -11,19 +11,10 @@ from typing import Final
 
 import msgpack
 
+from dqlite_py import errors
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
-from dqlite_py.errors import (
-    DatabaseExists,
-    DatabaseNotFound,
-    DqliteError,
-    NotCapable,
-    NotLeader,
-    OutcomeUnknown,
-    PeerFailed,
-    RequestTooLarge,
-)
 from dqlite_py.loop.promise import Promise
 from dqlite_py.loop.tenants import Tenant, charged_to
 from dqlite_py.pb import sql_pb2 as pb
@@ -35,6 +26,7 @@ from dqlite_py.sql.access import (
     APPLIED_INDEX_BYTES,
     ReadFreshness,
     create_write_grant,
+    encode_write_reply,
     may_read,
     require_query_permission,
     require_read_permission,
@@ -163,7 +155,7 @@ class SqlService:
             if self._replica.is_leader:
                 try:
                     return await self._execute_as_leader(request, caller, size_bytes)
-                except (NotLeader, DatabaseNotFound, PermissionDenied):
+                except (errors.NotLeader, errors.DatabaseNotFound, PermissionDenied):
                     pass  # no effect so far; ``call_leader`` confirms which member leads
             payload = msgpack.packb([caller, request.SerializeToString()])
             timeout_s = self._timeout_s + self._limits.write_cpu_s
@@ -175,12 +167,12 @@ class SqlService:
             else:  # the client uses an older driver
                 reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
         except asyncio.CancelledError:
-            with suppress(DqliteError):  # the statement's own time limit still applies
+            with suppress(errors.DqliteError):  # the statement's own time limit still applies
                 await self.interrupt(request.database, request.idempotency_key, caller)
             raise
         except StatementError as error:
             return pb.ExecuteResponse(error=values.encode_error(error))
-        except RequestTooLarge:
+        except errors.RequestTooLarge:
             refused = request_error(
                 SQLITE_TOOBIG, f"the request is refused: {TRANSACTION_TOO_LARGE_MESSAGE}"
             )
@@ -203,9 +195,7 @@ class SqlService:
         caller = unpack_caller(caller)
         with self.admission.admit(caller, request.database, len(data)):
             response = await self._execute_as_leader(request, caller, len(data))
-        index = self._replica.applied_index.to_bytes(APPLIED_INDEX_BYTES, "big")
-        packed: bytes = response.SerializeToString()
-        return index + packed
+        return encode_write_reply(self._replica, response)
 
     async def _execute_as_leader(
         self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int
@@ -292,7 +282,7 @@ class SqlService:
         Raises an AuthRefusal. Only the statement's own response shows whether it was interrupted.
         """
         if key:
-            with suppress(OutcomeUnknown):  # an older leader does not know this call
+            with suppress(errors.OutcomeUnknown):  # an older leader does not know this call
                 payload = msgpack.packb([caller, name, key])
                 await self._replica.call_leader(INTERRUPT_CALL, payload, _INTERRUPT_S)
 
@@ -442,7 +432,7 @@ class SqlService:
         stream.version = self._version(request.database)
         try:
             await stream.start(databases.stream(request.database, stream.run_query))
-        except NotCapable:
+        except errors.NotCapable:
             await self._forward_query(request, caller, stream)
         # Check again: the result may be newer than the permissions checked above.
         require_query_permission(await self._auth_cache.committed_state(), caller, request)
@@ -455,7 +445,7 @@ class SqlService:
         try:
             timeout_s = self._timeout_s + self._limits.query_cpu_s
             reply = await self._replica.call_leader(READ_CALL, payload, timeout_s)
-        except PeerFailed:  # the leader is older and does not know this call
+        except errors.PeerFailed:  # the leader is older and does not know this call
             databases = self._replica.databases
             await stream.start_ignoring_version(
                 databases.stream(request.database, stream.run_query)
@@ -485,7 +475,6 @@ class SqlService:
                 session,
                 request,
                 version,
-                cpu_deadline.is_expired,
                 _MAX_FORWARDED_RESULT_BYTES,
                 cpu_deadline,
             )
@@ -493,7 +482,7 @@ class SqlService:
         with charged_to(tenant):
             response, newest = await databases.read(request.database, query)
         if response is None:
-            raise NotLeader  # a leader with another SQLite version has taken over
+            raise errors.NotLeader  # a leader with another SQLite version has taken over
         response.version = 2 * newest
         encoded: bytes = response.SerializeToString()
         return encoded
@@ -544,7 +533,7 @@ class SqlService:
             await self._replica.databases.create(
                 request.name, max(0, request.quota_bytes), foreign_keys=request.foreign_keys
             )
-        except DatabaseExists:
+        except errors.DatabaseExists:
             if not request.if_absent:
                 raise
         return pb.CreateDatabaseResponse()
@@ -560,7 +549,7 @@ class SqlService:
         drop = databases.drop_if_unwritten if request.if_unwritten else databases.drop
         try:
             await drop(request.name)
-        except DatabaseNotFound:
+        except errors.DatabaseNotFound:
             if not request.if_exists:
                 raise
         return pb.DropDatabaseResponse()

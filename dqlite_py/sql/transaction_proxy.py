@@ -54,18 +54,12 @@ class TransactionProxy:
         self._statements_s = statements_s
         self._leader_id = 0
         self._transaction_id = liveness.new_transaction_id()
-        self._open = False
-        self._legacy_guard: LegacyLeaderGuard | None = (
-            None  # set if the leader runs the first release
-        )
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the transaction has begun and accepts further requests."""
-        return self._open
+        self.is_open = False  # the transaction has begun and accepts further requests
+        # Set if the leader runs the first release.
+        self._legacy_guard: LegacyLeaderGuard | None = None
 
     def _set_open(self, value: bool) -> None:
-        self._open = value
+        self.is_open = value
         self._liveness.set_connected(self._transaction_id, value)
 
     async def begin(

@@ -28,8 +28,8 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
 from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.access import (
-    APPLIED_INDEX_BYTES,
     create_write_grant,
+    encode_write_reply,
     may_read,
     require_write_permission,
     unpack_caller,
@@ -39,13 +39,12 @@ from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.machine import (
-    BUG_EXCEPTIONS,
     MAX_RESULT_BYTES,
     TRANSACTION_TOO_LARGE_MESSAGE,
     SqlMachine,
     SqlOutcome,
+    catch_bugs,
     enforce_quota,
-    report_bug,
     request_error,
 )
 from dqlite_py.sql.writer_shares import WriterFairness
@@ -313,9 +312,7 @@ class LeaderTransactions:
             transaction.grant.raise_if_revoked()
             response = await self._run(transaction, request)
             transaction.grant.raise_if_revoked()
-        index = self._replica.applied_index.to_bytes(APPLIED_INDEX_BYTES, "big")
-        packed: bytes = response.SerializeToString()
-        return index + packed
+        return encode_write_reply(self._replica, response)
 
     async def _run(
         self, transaction: _OpenTransaction, request: pb.TransactRequest
@@ -326,17 +323,16 @@ class LeaderTransactions:
         batch: list[pb.Result] = []  # the results of a batch's successful statements
 
         def job(session: SqlConnection) -> pb.Result | None:
-            try:
-                cpu_deadline.start()
-                if not request.HasField("batch"):
-                    return _run_one(session, transaction, request)
-                _run_batch(session, transaction, request, batch)
-            except BUG_EXCEPTIONS as error:
-                raise report_bug(error) from error
+            cpu_deadline.start()
+            if not request.HasField("batch"):
+                return _run_one(session, transaction, request)
+            _run_batch(session, transaction, request, batch)
             return None
 
         try:
-            return pb.TransactResponse(result=await writer.run(job), results=batch, open=True)
+            return pb.TransactResponse(
+                result=await writer.run(partial(catch_bugs, job)), results=batch, open=True
+            )
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
             if error.code == SQLITE_INTERNAL or transaction.is_tentative:
@@ -358,33 +354,28 @@ class LeaderTransactions:
         database = transaction.writer.database
 
         def last(session: SqlConnection) -> SqlOutcome:
-            try:
-                statements = StatementRunner(
-                    session, is_late=bool, max_result_bytes=0, may_write=True
+            statements = StatementRunner(session, is_late=bool, max_result_bytes=0, may_write=True)
+            statements.end()
+            machine = transaction.writer.machine
+            assert isinstance(machine, SqlMachine)
+            if transaction.has_written:
+                sizes = (
+                    database.quota_bytes,
+                    database.size_bytes,
+                    statements.change_log_growth_bytes,
                 )
-                statements.end()
-                machine = transaction.writer.machine
-                assert isinstance(machine, SqlMachine)
-                if transaction.has_written:
-                    sizes = (
-                        database.quota_bytes,
-                        database.size_bytes,
-                        statements.change_log_growth_bytes,
-                    )
-                    enforce_quota(session, *sizes, deletes=machine.write_intent.only_deletes)
-                if transaction.tables is None:
-                    machine.stamp_schema_if_changed(session)
-                if transaction.idempotency_key:
-                    idempotency.store_record(
-                        session,
-                        transaction.idempotency_key,
-                        database.last_write_index,
-                        b"",
-                        b"",
-                        transaction.user,
-                    )
-            except BUG_EXCEPTIONS as error:
-                raise report_bug(error) from error
+                enforce_quota(session, *sizes, deletes=machine.write_intent.only_deletes)
+            if transaction.tables is None:
+                machine.stamp_schema_if_changed(session)
+            if transaction.idempotency_key:
+                idempotency.store_record(
+                    session,
+                    transaction.idempotency_key,
+                    database.last_write_index,
+                    b"",
+                    b"",
+                    transaction.user,
+                )
             return SqlOutcome(
                 pb.ExecuteResponse(),
                 transaction.has_written or bool(transaction.idempotency_key),
@@ -392,7 +383,7 @@ class LeaderTransactions:
             )
 
         try:
-            outcome = await transaction.writer.commit(last)
+            outcome = await transaction.writer.commit(partial(catch_bugs, last))
         except StatementError as error:
             return pb.TransactResponse(error=values.encode_error(error))
         except (TransactionEnded, NotLeader):

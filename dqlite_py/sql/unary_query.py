@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import msgpack
@@ -38,9 +37,7 @@ def run_short_query(
     """
     cpu_deadline = CpuDeadline(0, MAX_SHORT_CPU_S, tenant=tenant)
     cpu_deadline.start()
-    response = run_buffered_query(
-        session, request, version, cpu_deadline.is_expired, MAX_SHORT_RESULT_BYTES, cpu_deadline
-    )
+    response = run_buffered_query(session, request, version, MAX_SHORT_RESULT_BYTES, cpu_deadline)
     if response is None or response.error.code in {SQLITE_INTERRUPT, SQLITE_TOOBIG}:
         return pb.QueryResponse(unfinished=True), False
     return response, not cpu_deadline.is_expired()
@@ -63,9 +60,7 @@ def run_query_batch(
         single = pb.QueryRequest(
             statement=statement, connection=request.connection, packs_rows=request.packs_rows
         )
-        response = run_buffered_query(
-            session, single, version, cpu_deadline.is_expired, left_bytes, cpu_deadline
-        )
+        response = run_buffered_query(session, single, version, left_bytes, cpu_deadline)
         if response is None:
             response = pb.QueryResponse(error=values.encode_error(NEEDS_LEADER_ERROR))
         responses.append(response)
@@ -75,12 +70,7 @@ def run_query_batch(
 
 
 def run_buffered_query(
-    session: object,
-    request: pb.QueryRequest,
-    version: int,
-    is_late: Callable[[], bool],
-    max_bytes: int,
-    deadline: CpuDeadline | None = None,
+    session: object, request: pb.QueryRequest, version: int, max_bytes: int, deadline: CpuDeadline
 ) -> pb.QueryResponse | None:
     """(reader) Run a query and return its complete response, or None if the leader must run it.
 
@@ -88,7 +78,7 @@ def run_buffered_query(
     """
     statements = StatementRunner(
         session,
-        is_late=is_late,
+        is_late=deadline.is_expired,
         deadline=deadline,
         max_result_bytes=max_bytes,
         state=values.decode_connection_state(request.connection, version),

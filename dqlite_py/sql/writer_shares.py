@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
 from typing import Final
 
 from dqlite_py.errors import RequestTimeout, TooManyRequests
@@ -23,15 +24,13 @@ class Postponed(TooManyRequests):
     """The request has not run, because another user must go first. Submit it again."""
 
 
+@dataclass(eq=False, slots=True)
 class _Account:
     """The writer time and the outstanding requests of one user in one database."""
 
-    __slots__ = ("open", "used_s", "waiting")
-
-    def __init__(self, used_s: float) -> None:
-        self.used_s = used_s  # changed by the writer's thread only
-        self.open = 0  # requests without a response
-        self.waiting: set[WriterClaim] = set()  # open requests that have not begun
+    used_s: float  # changed by the writer's thread only
+    open: int = 0  # requests without a response
+    waiting: set[WriterClaim] = field(default_factory=set)  # open requests that have not begun
 
 
 class WriterClaim:

@@ -15,6 +15,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from time import monotonic, thread_time
 from typing import Final
 
@@ -32,29 +33,17 @@ TENANT_CREDIT_S: Final = 0.1
 _MAX_DEBT_S: Final = 3.0
 
 
+@dataclass(eq=False, slots=True)
 class SliceJob:
     """The scheduler's record of the job that one thread is running."""
 
-    __slots__ = (
-        "is_cancelled",
-        "is_long",
-        "prepaid_pause_s",
-        "slice_start_cpu_s",
-        "slice_started_s",
-        "tenant",
-        "wakeup",
-    )
-
-    def __init__(self, tenant: str) -> None:
-        self.tenant = tenant
-        self.is_cancelled: Callable[[], bool] = bool  # a cancelled job stops waiting for a slice
-        self.slice_start_cpu_s: float | None = (
-            None  # the thread's CPU time, if the slice is throttled
-        )
-        self.prepaid_pause_s = 0.0  # charged to the tenant in advance for this slice
-        self.is_long = False
-        self.slice_started_s: float | None = None  # None while the job has no slice
-        self.wakeup: threading.Lock | None = None  # locked while its thread sleeps
+    tenant: str
+    is_cancelled: Callable[[], bool] = bool  # a cancelled job stops waiting for a slice
+    slice_start_cpu_s: float | None = None  # the thread's CPU time, if the slice is throttled
+    prepaid_pause_s: float = 0.0  # charged to the tenant in advance for this slice
+    is_long: bool = False
+    slice_started_s: float | None = None  # None while the job has no slice
+    wakeup: threading.Lock | None = None  # locked while its thread sleeps
 
 
 class TenantRoundRobin:

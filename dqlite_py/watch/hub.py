@@ -134,7 +134,7 @@ class WatchHub:
         finally:
             self._stopped = True
             for stream in self._streams:
-                stream.fail(ServerStopped())
+                stream.outbox.fail(ServerStopped())
 
     async def watch(
         self,
@@ -211,7 +211,7 @@ class WatchHub:
     @property
     def queued_bytes(self) -> int:
         """The total size of the responses that all streams have queued for their transports."""
-        return sum(stream.queued_bytes for stream in self._streams)
+        return sum(stream.outbox.queued_bytes for stream in self._streams)
 
     # --- used by streams --------------------------------------------------------------------------
     def encoded_header(self, revision: int) -> bytes:

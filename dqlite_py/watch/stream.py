@@ -65,7 +65,7 @@ class WatchOutbox:
     def __init__(self, limit: OutboxLimit) -> None:
         self._limit = limit
         self._queue: deque[bytes] = deque()
-        self._bytes = 0
+        self.queued_bytes = 0  # of the responses that the transport has not accepted yet
         self._full = False
         self._largest_rejected_bytes = 0  # since the outbox last had capacity
         # The send loop waits on this while the queue is empty.
@@ -76,11 +76,6 @@ class WatchOutbox:
         self._sending: asyncio.Task[None] | None = None
 
     @property
-    def queued_bytes(self) -> int:
-        """The size of the queued responses that the transport has not accepted yet."""
-        return self._bytes
-
-    @property
     def has_capacity(self) -> bool:
         """Whether ``try_put`` may succeed. A full outbox must drain to half its limit first."""
         return not self._full
@@ -88,7 +83,7 @@ class WatchOutbox:
     def try_put(self, responses: list[bytes]) -> bool:
         """Queue all of ``responses`` and return True, or queue none if they do not fit."""
         size = len(responses[0]) if len(responses) == 1 else sum(map(len, responses))
-        if self._full or (self._queue and self._bytes + size > self._limit.limit_bytes):
+        if self._full or (self._queue and self.queued_bytes + size > self._limit.limit_bytes):
             self._largest_rejected_bytes = max(self._largest_rejected_bytes, size)
             self._mark_full()
             return False
@@ -99,13 +94,13 @@ class WatchOutbox:
         """Queue responses that total ``size`` bytes, even if that exceeds the limit."""
         queue = self._queue
         queue += responses
-        self._bytes += size
+        self.queued_bytes += size
         wake = self._wake
         if wake is not None:
             self._wake = None
             if not wake.done():
                 wake.set_result(None)
-        if self._bytes >= self._limit.limit_bytes or len(queue) >= MAX_QUEUED_RESPONSES:
+        if self.queued_bytes >= self._limit.limit_bytes or len(queue) >= MAX_QUEUED_RESPONSES:
             self._mark_full()
 
     def fail(self, error: Exception) -> None:
@@ -136,7 +131,7 @@ class WatchOutbox:
                     await send(queue[0] if count == 1 else list(islice(queue, count)))
                     for _ in range(count):
                         queue.popleft()
-                    self._bytes -= size
+                    self.queued_bytes -= size
                     if self._full and self._reopen_if_drained():
                         drained()
                 self._wake = loop.create_future()
@@ -169,7 +164,7 @@ class WatchOutbox:
         limit_bytes = self._limit.limit_bytes
         room_bytes = min(limit_bytes // 2, limit_bytes - self._largest_rejected_bytes)
         if not self._queue or (
-            self._bytes <= room_bytes and len(self._queue) <= MAX_QUEUED_RESPONSES // 2
+            self.queued_bytes <= room_bytes and len(self._queue) <= MAX_QUEUED_RESPONSES // 2
         ):
             self._full = False
             self._largest_rejected_bytes = 0
@@ -380,10 +375,6 @@ class WatchStream:
             for watcher in list(self._watchers.values()):
                 self._remove_watcher(watcher)
 
-    def fail(self, error: Exception) -> None:
-        """End the stream with ``error``."""
-        self.outbox.fail(error)
-
     def _handle(self, request: rpc.WatchRequest) -> None:
         match request.WhichOneof("request_union"):
             case "create_request":
@@ -457,10 +448,6 @@ class WatchStream:
                 self._respond(watcher.id, canceled=True, cancel_reason=reason)
 
     # --- used by the hub --------------------------------------------------------------------------
-    @property
-    def queued_bytes(self) -> int:
-        """The size of the queued responses that the transport has not accepted yet."""
-        return self.outbox.queued_bytes
 
     @property
     def unsynced_count(self) -> int:
@@ -500,7 +487,7 @@ class WatchStream:
         try:
             await self._catch_up_one_watcher()
         except Exception as error:  # ends the stream; ``serve`` raises the error
-            self.fail(error)
+            self.outbox.fail(error)
         self._scheduled = False
         self._schedule()
 

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from dqlite_py.http.h1 import Http1Limits, Http1Protocol
+from dqlite_py.http.h1 import Http1Protocol
+from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.web import WebHandler, WebRequest, WebResponse
 from tests.kit.fake_transport import FakeTransport, Reply, replies, settle
 from tests.kit.loop import run_virtual
@@ -34,7 +35,6 @@ class Site:
     ) -> None:
         self.requests: list[WebRequest] = []
         self.reports: list[tuple[str, str]] = []
-        self.statuses: list[int] = []
         self.cuts: list[str] = []
         self.closed_count = 0
         self._inner = handler
@@ -51,9 +51,6 @@ class Site:
 
     def _report(self, path: str, error: BaseException) -> None:
         self.reports.append((path, repr(error)))
-
-    def on_response(self, status: int) -> None:
-        self.statuses.append(status)
 
     def on_client_dropped(self, reason: str) -> None:
         self.cuts.append(reason)

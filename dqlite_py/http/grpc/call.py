@@ -234,11 +234,10 @@ class GrpcCall(ABC):
         self._request: bytes | None = None  # complete, but END_STREAM has not arrived
         self._budgeted_bytes = 0
         self._work: TaskOrPromise | None = None  # the running handler
-        self._drain_waiter: asyncio.Future[None] | None = (
-            None  # set while the handler waits to send
-        )
+        # Set while the handler waits to send.
+        self._drain_waiter: asyncio.Future[None] | None = None
         self._headers_sent = False
-        # single-request calls move this to the end of the request.
+        # Single-request calls move this to the end of the request.
         self._started_s = stream.started_s
         self.ended = False  # the status is sent, or the client is gone
         self._deadline: asyncio.TimerHandle | None = None
@@ -376,7 +375,7 @@ class GrpcCall(ABC):
     def _cancel(self) -> None:
         work, self._work = self._work, None
         if isinstance(work, asyncio.Task) and not self._host.connection.is_closed:
-            # Else already paced.
+            # The cancellations of a closed connection are paced already.
             self._host.owner.pacer.submit(self._host.client, work.cancel)
         elif work is not None:
             work.cancel()

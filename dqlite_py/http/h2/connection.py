@@ -92,7 +92,7 @@ class H2Connection:
         self.encoder = HeaderEncoder()
         self._heads = RequestHeadParser()
         self._large_heads = LargeHeadBudget(limits.max_large_heads_bytes)
-        # A subset of those below; see ``is_throttled``.
+        # A subset of the limiters below; see ``is_throttled``.
         self.depleted_limiters: set[FrameRateLimiter] = set()
         shared = (self.depleted_limiters, now_s)
         self._empty_frames = FrameRateLimiter(

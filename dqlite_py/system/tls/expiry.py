@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dqlite_py.errors import DiskFailed
@@ -155,31 +155,24 @@ CHECK_INTERVAL_S = 10.0
 RENEWAL_RETRY_S = 3600.0  # renewal starts a month before expiry
 
 
+@dataclass(eq=False)
 class CertificateRenewer:
     """Renews the certificates that a server signed itself, and warns before the others expire.
 
     Args:
-        dates: monitors all certificates that the server uses.
-        own: functions that each renew a key pair in its last month; they raise DiskFailed.
-        authority: returns the current CA bundle of the client port.
-        store: saves a changed bundle for `dqlite-py token`; raises DiskFailed.
+        expiry_monitor: monitors all certificates that the server uses.
+        renewals: functions that each renew a key pair in its last month; they raise DiskFailed.
+        read_ca_bundle: returns the current CA bundle of the client port.
+        save_ca_bundle: saves a changed bundle for `dqlite-py token`; raises DiskFailed.
         periodic: further work for each round, called on the event loop.
     """
 
-    def __init__(
-        self,
-        dates: ExpiryMonitor,
-        own: Sequence[Callable[[], object]],
-        authority: Callable[[], bytes],
-        store: Callable[[bytes], None],
-        periodic: Sequence[Callable[[], None]] = (),
-    ) -> None:
-        self._periodic = periodic
-        self.expiry_monitor = dates
-        self._renewals = own
-        self._authority = authority
-        self._store = store
-        self._stored: bytes | None = None
+    expiry_monitor: ExpiryMonitor
+    renewals: Sequence[Callable[[], object]]
+    read_ca_bundle: Callable[[], bytes]
+    save_ca_bundle: Callable[[bytes], None]
+    periodic: Sequence[Callable[[], None]] = ()
+    _stored: bytes | None = field(default=None, init=False)
 
     async def run(self) -> None:
         """Check and renew certificates every 10 s until cancelled.
@@ -190,7 +183,7 @@ class CertificateRenewer:
         while self.expiry_monitor.files:
             self.expiry_monitor.log_problems()
             await asyncio.sleep(CHECK_INTERVAL_S)
-            for work in self._periodic:
+            for work in self.periodic:
                 work()
             if loop.time() < retry_at_s:
                 continue
@@ -202,13 +195,13 @@ class CertificateRenewer:
                 retry_at_s = loop.time() + RENEWAL_RETRY_S
 
     def _renew(self) -> None:
-        for renew in self._renewals:
+        for renew in self.renewals:
             renew()
         self.store_ca_bundle()
 
     def store_ca_bundle(self) -> None:
         """Store the client port's CA unless that is done already; raises DiskFailed."""
-        bundle = self._authority()
+        bundle = self.read_ca_bundle()
         if bundle != self._stored:
-            self._store(bundle)
+            self.save_ca_bundle(bundle)
             self._stored = bundle
