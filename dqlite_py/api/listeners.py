@@ -254,9 +254,6 @@ class HttpServer:
         return True
 
     # --- Http1Observer -------------------------------------------------------------------------
-    def on_response(self, status: int) -> None:
-        """Do nothing: responses on the HTTP-only ports are not counted in the metrics."""
-
     def on_client_dropped(self, reason: str) -> None:
         """Do nothing: aborted connections on the HTTP-only ports are not counted in the metrics."""
 

@@ -29,12 +29,12 @@ def test_a_connection_carries_one_request_after_another() -> None:
     async def scenario(site: Site) -> None:
         await site.send(get("/a"), get("/b"))
         first, second = site.answers("GET", "GET")
-        assert (first.status, first.body, second.body) == (200, b"/a", b"/b")
+        assert (first.status, first.body, second.status, second.body) == (200, b"/a", 200, b"/b")
         assert first.headers["content-length"] == "2"
         assert "GMT" in first.headers["date"]
         assert not site.transport.closing
 
-    assert serving(scenario).statuses == [200, 200]
+    serving(scenario)
 
 
 def test_pipelined_requests_are_served_one_at_a_time_in_order() -> None:

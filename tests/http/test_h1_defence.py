@@ -42,7 +42,7 @@ def test_invalid_requests_are_rejected(request_bytes: bytes, status: int) -> Non
         assert site.transport.lost
 
     site = serving(scenario)
-    assert (site.requests, site.statuses, site.reports) == ([], [status], [])
+    assert (site.requests, site.reports) == ([], [])
 
 
 def test_content_length_with_chunked_encoding_closes_the_connection() -> None:

@@ -91,10 +91,9 @@ def test_both_paths_respond_alike_on_one_connection() -> None:
             *(b"abc", b"abc", b"", b"abc", b"abc"),
             *(b"abc",) * 4,
         ]
-        assert all(reply.whole for reply in replies)
+        assert all(reply.whole and reply.status == 200 for reply in replies)
 
-    site = serving(scenario, echo)
-    assert (len(site.requests), site.statuses) == (19, [200] * 19)
+    assert len(serving(scenario, echo).requests) == 19
 
 
 def test_a_header_value_cannot_inject_another_header() -> None:
