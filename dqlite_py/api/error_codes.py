@@ -255,7 +255,7 @@ def grpc_status_of(error: BaseException) -> tuple[Code, str]:
     """Return the gRPC code and message for an error that a handler raised.
 
     The error's nearest base class in the table decides. An error with no entry is INTERNAL, and the
-    client gets no details. A ``Refused`` carries its own code and message.
+    client gets no details. A ``GrpcError`` carries its own code and message.
     """
     if isinstance(error, GrpcError):
         return error.code, error.text

@@ -94,7 +94,7 @@ class AccessGate:
     def guard_routes(self, routes: Iterable[Route]) -> list[Route]:
         """Return the routes with the gate's checks in front of each handler.
 
-        The handler finds the authenticated user in ``Call.caller``.
+        The handler finds the authenticated user in ``CallContext.caller``.
 
         A rejected call raises InvalidClientApiVersion, NotSupportedForLearner or NoLeader.
         Authentication follows, and raises InvalidAuthToken, UserEmpty, UserNotFound or

@@ -181,7 +181,7 @@ class JsonGateway:
         return path.startswith((GATEWAY_PREFIX, LEGACY_GATEWAY_PREFIX))
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Serve one HTTP request; see ``WebHandler``. Raises BodyUnusable."""
+        """Serve one HTTP request; see ``WebHandler``. Raises BodyReadError."""
         path = request.path
         if path.startswith(LEGACY_GATEWAY_PREFIX):
             path = GATEWAY_PREFIX + path.removeprefix(LEGACY_GATEWAY_PREFIX)
@@ -334,7 +334,7 @@ class _BudgetShare:
         self._is_evicted = False
 
     def reserve(self) -> None:
-        """Charge the buffered bytes to the budget; raise BodyUnusable if it is exhausted."""
+        """Charge the buffered bytes to the budget; raise BodyReadError if it is exhausted."""
         more_bytes = self._splitter.buffered_bytes - self._held_bytes
         if self._budget is not None:
             self._is_evicted = not self._budget.reserve(more_bytes, self)
@@ -342,7 +342,7 @@ class _BudgetShare:
             self._held_bytes += more_bytes
 
     def raise_if_evicted(self) -> None:
-        """Raise BodyUnusable if the budget has evicted this stream."""
+        """Raise BodyReadError if the budget has evicted this stream."""
         if self._is_evicted:
             raise BodyReadError(503, BUDGET_EXHAUSTED_MESSAGE)
 
@@ -437,7 +437,7 @@ def _compact_json(fields: Mapping[str, Any]) -> str:
 def _call_from_headers(request: WebRequest) -> CallContext:
     """Build a call's metadata and timeout from the HTTP headers.
 
-    Raises Refused for an invalid timeout.
+    Raises GrpcError for an invalid timeout.
     """
     headers = request.headers
     # As in etcd, this key marks a gateway call, so that no client certificate is used for login.

@@ -44,7 +44,7 @@ class _CachedLogin:
 
 
 class HttpAuthenticator:
-    """Turns an HTTP request's credentials into a ``Call`` that the access gate can authenticate.
+    """Turns an HTTP request's credentials into a ``CallContext`` for the access gate.
 
     A password is verified once. Its token is then cached under an HMAC of the credentials, with a
     key that is private to this process.
@@ -68,7 +68,7 @@ class HttpAuthenticator:
         self._pending: WeakValueDictionary[bytes, _CachedLogin] = WeakValueDictionary()
 
     def reject_cross_origin(self, request: WebRequest) -> None:
-        """Raise Refused if the request comes, or may come, from a web page of another site."""
+        """Raise GrpcError if the request comes, or may come, from a web page of another site."""
         headers, message = request.headers, ""
         origin = headers.get("origin", "")
         if origin:
@@ -146,7 +146,7 @@ class HttpAuthenticator:
         return parts.scheme == "https" or self._is_own_host(host)
 
     async def make_call(self, request: WebRequest, remaining_s: float | None = None) -> CallContext:
-        """Build a ``Call`` with the request's credentials, exchanging a password for a token.
+        """Build a ``CallContext`` with the request's credentials; a password becomes a token.
 
         Raises the errors of ``AuthService.authenticate``.
         """

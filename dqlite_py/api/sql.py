@@ -217,7 +217,7 @@ class _SqlHandlers:
 def embedded_routes(service: SqlService, audit: AuditLog) -> dict[str, Route]:
     """Return the SQL routes for the program that embeds this member.
 
-    They bypass the access gate and trust ``Call.caller``, but administrative calls are still
+    They bypass the access gate and trust ``CallContext.caller``, but administrative calls are still
     audited.
     """
 

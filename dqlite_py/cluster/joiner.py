@@ -177,7 +177,7 @@ class JoinChannel:
     async def call(
         self, method: str, request: Message, response_type: type[M], timeout_s: float
     ) -> M:
-        """Make one unary call and return its response. Raises Refused or OSError."""
+        """Make one unary call and return its response. Raises GrpcError or OSError."""
         host, port = self._endpoint.host, self._endpoint.port
         async with asyncio.timeout(timeout_s):
             message = await call_unary(host, port, method, request.SerializeToString(), self._tls)
@@ -204,8 +204,8 @@ async def run_join_protocol(
 ) -> JoinResponse:
     """Run the Challenge and Redeem calls once over ``channel``, and return the verified response.
 
-    Raises AuthenticationFailed if the server does not prove that it knows the token, Refused if it
-    does not accept the joiner's proof, and OSError if it cannot be reached.
+    Raises AuthenticationFailed if the server does not prove that it knows the token, GrpcError if
+    it does not accept the joiner's proof, and OSError if it cannot be reached.
     """
     challenge = await _challenge(channel, token, client_nonce)
     nonces = JoinNonces(client_nonce, challenge.server_nonce)

@@ -65,7 +65,7 @@ class LazySqlHttpHandler(PathHandler):
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
         """Serve one request.
 
-        Raises BodyUnusable if an upgrade has replaced the modules that are still to be imported.
+        Raises BodyReadError if an upgrade has replaced the modules that are still to be imported.
         """
         if self._handler is None:
             # The import takes 0.3 s of CPU time, for which the event loop would send no heartbeat.

@@ -44,9 +44,9 @@ Row = Sequence[Any]
 
 
 class DataBrowser:
-    """Reads keys and tables with the credentials of a ``Call``.
+    """Reads keys and tables with the credentials of a ``CallContext``.
 
-    Every method raises Refused with the server's error.
+    Every method raises GrpcError with the server's error.
     """
 
     def __init__(self, parts: StatusDependencies) -> None:
@@ -183,7 +183,7 @@ def _encode_key(key: str | bytes) -> str:
 
 
 def _decode_key(named: str) -> str | bytes:
-    """Decode a key that ``_encode_key`` encoded. Raises Refused for invalid input."""
+    """Decode a key that ``_encode_key`` encoded. Raises GrpcError for invalid input."""
     try:
         return bytes.fromhex(named[1:]) if named.startswith("x") else named[1:]
     except ValueError:

@@ -65,7 +65,7 @@ class StatusPageLogins:
     async def log_in(self, request: WebRequest, body: bytes) -> dict[str, str]:
         """Verify a user name and password, or the cluster token, and return a session token.
 
-        Raises Refused.
+        Raises GrpcError.
         """
         # Other sites must not be able to guess passwords.
         self._authenticator.reject_cross_origin(request)
@@ -96,7 +96,10 @@ class StatusPageLogins:
         return {"login": login}
 
     def make_call(self, request: WebRequest) -> CallContext:
-        """Build the ``Call`` for a logged-in browser; raise Refused without a valid session."""
+        """Build the ``CallContext`` for a logged-in browser.
+
+        Raises GrpcError without a valid session.
+        """
         self._authenticator.reject_cross_origin(request)
         login = request.headers.get("authorization", "")
         if not login:
@@ -110,7 +113,7 @@ class StatusPageLogins:
         return CallContext(client_address=request.client_address)
 
     async def _require_token(self, given: str, client: str) -> None:
-        """Raise Refused unless ``given`` is the cluster's token; audit the attempt."""
+        """Raise GrpcError unless ``given`` is the cluster's token; audit the attempt."""
         users = self._authenticator.auth_service
         try:
             is_valid = await users.passwords.run_credential_check(

@@ -128,7 +128,7 @@ class StatusPages:
 
 
 async def _json_or_error(work: Callable[[], Awaitable[Any]]) -> PageResponse:
-    """Return the result of ``work`` as a JSON response, or a JSON error if it raises Refused."""
+    """Return the result of ``work`` as a JSON response, or a JSON error if it raises GrpcError."""
     try:
         return _json(await work())
     except GrpcError as refused:

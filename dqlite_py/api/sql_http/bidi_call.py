@@ -25,7 +25,7 @@ class InProcessBidiCall:
         self._is_waiting = False
 
     async def exchange(self, request: Any) -> Any:
-        """Send a request and return its response. Raises Refused if the call has ended."""
+        """Send a request and return its response. Raises GrpcError if the call has ended."""
         self._is_waiting = True
         self._requests.put_nowait(request)
         response = await self._responses.get()

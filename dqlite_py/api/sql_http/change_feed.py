@@ -45,7 +45,7 @@ class ChangeFeedHandler:
         self._authenticator = authenticator
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Serve one request. Raises Refused if the feed cannot be started."""
+        """Serve one request. Raises GrpcError if the feed cannot be started."""
         await request.read(MAX_PAGE_BODY_BYTES)
         if request.method != "GET":
             raise GrpcError(Code.UNIMPLEMENTED, f"{CHANGES_URL_PATH} takes GET")
@@ -77,7 +77,7 @@ class ChangeFeedHandler:
     async def _follow(
         self, request: WebRequest, changes_request: pb.ChangesRequest, feed_writer: _FeedWriter
     ) -> None:
-        """Run the Changes call. Raises Refused.
+        """Run the Changes call. Raises GrpcError.
 
         A password is exchanged for a token before the call lets this member catch up. If the member
         then learns that authentication is on or that users have changed, this method logs in again

@@ -37,7 +37,7 @@ async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
 
 
 async def find_leader(run: RouteCaller) -> NodeInfo:
-    """Return the leader's entry of ``list_nodes``; raise Refused if no leader is known."""
+    """Return the leader's entry of ``list_nodes``; raise GrpcError if no leader is known."""
     for node in await list_nodes(run):
         if node["leader"]:
             return node

@@ -106,7 +106,7 @@ class SqlHttpHandler:
         assert self._endpoints.keys() == ALLOWED_METHODS.keys()
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Serve one HTTP request; see ``WebHandler``. Raises BodyUnusable."""
+        """Serve one HTTP request; see ``WebHandler``. Raises BodyReadError."""
         buffered = BufferedResponse(response)
         try:
             self._authenticator.reject_cross_origin(request)
@@ -388,7 +388,7 @@ async def _respond_to_read_script(
 
 
 async def _confirm_leader(context: _RequestContext) -> None:
-    """Enforce linearizable_timeout: raise Refused unless a quorum confirms the leader in time."""
+    """Enforce linearizable_timeout: raise GrpcError unless a quorum confirms the leader in time."""
     options = context.options
     if not options.linearizable_timeout_ms or options.consistency != pb.LINEARIZABLE:
         return

@@ -58,7 +58,7 @@ _TEXT_OR_INFINITE: Final = re.compile(r'"(?>[^"\\]++|\\.)*+"|-?Infinity')
 
 # --- parsing requests -----------------------------------------------------------------------------
 def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Statement]:
-    """Parse a request body into statements; raise Refused if it is malformed.
+    """Parse a request body into statements; raise GrpcError if it is malformed.
 
     A body that is not JSON is treated as SQL text. The statements are stored in one parent message,
     because a separate protobuf message takes nearly a kilobyte.

@@ -100,7 +100,7 @@ class UploadedBody:
         file.seek(0)
 
     def read(self, size_bytes: int = CHUNK_BYTES) -> bytes:
-        """Return the next chunk, which is empty at the end. Raises Refused for damaged gzip."""
+        """Return the next chunk, which is empty at the end. Raises GrpcError for damaged gzip."""
         try:
             return self._reader.read(size_bytes)
         except (gzip.BadGzipFile, EOFError, zlib.error) as error:
@@ -115,7 +115,7 @@ class UploadedBody:
         return data
 
     def statements(self) -> Iterator[str]:
-        """Yield the statements of a dump, from its start. Raises Refused."""
+        """Yield the statements of a dump, from its start. Raises GrpcError."""
         self._reader.seek(0)
         decoder, text, at_end = codecs.getincrementaldecoder("utf-8")(), "", False
         while not at_end:
@@ -165,7 +165,7 @@ _longest_bytes: Final[dict[UploadedBody, int]] = {}
 
 
 class DatabaseLoader:
-    """Executes one request to /db/load or /boot. Every method may raise Refused."""
+    """Executes one request to /db/load or /boot. Every method may raise GrpcError."""
 
     def __init__(
         self,

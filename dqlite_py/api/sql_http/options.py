@@ -70,7 +70,7 @@ class UrlOptions:
     @classmethod
     @lru_cache(maxsize=256)  # clients repeat a few query strings
     def parse(cls, query: str, supported: frozenset[str] = STATEMENT_OPTIONS) -> UrlOptions:
-        """Parse the query of a URL; raise Refused for a bad value or an unsupported name."""
+        """Parse the query of a URL; raise GrpcError for a bad value or an unsupported name."""
         params: dict[str, str] = {}
         try:
             for name, value in parse_qsl(query, keep_blank_values=True, errors="strict"):

@@ -100,7 +100,7 @@ class BufferedResponse:
     async def send_refusal(self, refused: GrpcError) -> None:
         """Send the HTTP error for a request that changed nothing.
 
-        Raises BodyUnusable if the response has already started.
+        Raises BodyReadError if the response has already started.
         """
         if self.has_started:
             raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # aborts the response

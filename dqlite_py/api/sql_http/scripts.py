@@ -132,7 +132,7 @@ class _Aborted(Exception):
 class HttpScriptRunner:
     """Runs the steps of one script.
 
-    Every method may raise Refused; see ``ResultsWriter.end_with_refusal``.
+    Every method may raise GrpcError; see ``ResultsWriter.end_with_refusal``.
     """
 
     def __init__(

@@ -52,7 +52,7 @@ class RouteCaller(Protocol):
     """Calls a route of the route table with the credentials of the HTTP client."""
 
     async def __call__(self, path: str, *arguments: Any) -> Any:
-        """Return the route's response. Raises Refused, with the handler's error as its cause."""
+        """Return the route's response. Raises GrpcError, with the handler's error as its cause."""
 
 
 async def write_one(
@@ -393,7 +393,7 @@ def require_creatable_database(refused: GrpcError, options: UrlOptions) -> None:
 
 
 async def create_database(run: RouteCaller, name: str) -> bool:
-    """Create a database unless it exists; return whether this call created it. Raises Refused."""
+    """Create a database unless it exists; return whether this call created it. Raises GrpcError."""
     try:
         await run(SQL_PATH_PREFIX + "CreateDatabase", pb.CreateDatabaseRequest(name=name))
     except GrpcError as refused:

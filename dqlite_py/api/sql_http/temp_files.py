@@ -36,7 +36,7 @@ class RequestTempFiles:
         self.is_closed = False  # tells a long job to stop
 
     async def run(self, job: Callable[..., T], *arguments: Any) -> T:
-        """Run a job in a worker thread. Raises Refused if the disk is full."""
+        """Run a job in a worker thread. Raises GrpcError if the disk is full."""
         try:
             return await self.executor.run(job, *arguments)
         except OSError as error:
@@ -71,7 +71,7 @@ class RequestTempFiles:
         self._cleanup.callback(close)
 
     def append(self, file: IO[bytes], data: bytes) -> None:
-        """Write to a file. Raises Refused rather than use the space reserved for the Raft log."""
+        """Write to a file. Raises GrpcError rather than use the space reserved for the Raft log."""
         if file.tell() + len(data) > CHUNK_BYTES:
             self.require_space(len(data))
         rest = memoryview(data)
@@ -80,7 +80,7 @@ class RequestTempFiles:
         file.flush()
 
     def require_space(self, size_bytes: int) -> int:
-        """Return the space usable for temporary files; raise Refused if below ``size_bytes``."""
+        """Return the space usable for temporary files; raise GrpcError if below ``size_bytes``."""
         usable_bytes = available_temporary_bytes(OsDisk(), str(self._directory))
         if usable_bytes < size_bytes:
             raise GrpcError(Code.RESOURCE_EXHAUSTED, NO_SPACE_MESSAGE)
