@@ -14,13 +14,8 @@ from typing import Any, NamedTuple
 import jwt
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    PublicFormat,
-    load_pem_private_key,
-    load_pem_public_key,
-)
 
 from dqlite_py.auth.refusals import InvalidAuthToken, VerifyOnlyKey
 from dqlite_py.auth.state import Caller
@@ -124,7 +119,7 @@ def _parse_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKe
             raise InvalidSigningKey("an HMAC method needs the secret as priv-key")
         return SigningKeys(method, private_pem, private_pem)
     private_type, public_type = _KEY_TYPES[method[:2]]
-    private = _load("priv-key", load_pem_private_key, private_pem, private_type, None)
+    private = _load("priv-key", serialization.load_pem_private_key, private_pem, private_type, None)
     public = _load("pub-key", _public_key, public_pem, public_type)
     if private is None and public is None:
         raise InvalidSigningKey("a key is missing")
@@ -150,9 +145,11 @@ def _load(name: str, load: Callable[..., Any], pem: bytes, wanted: type, *argume
 def _public_key(pem: bytes) -> Any:
     if b"BEGIN CERTIFICATE" in pem:
         return x509.load_pem_x509_certificate(pem).public_key()
-    return load_pem_public_key(pem)
+    return serialization.load_pem_public_key(pem)
 
 
 def _spki(key: Any) -> bytes:
-    data: bytes = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    data: bytes = key.public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
     return data

@@ -7,19 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from dqlite_py import errors
-from dqlite_py.auth import tables
+from dqlite_py.auth import refusals, tables
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.passwords import PasswordHasher
-from dqlite_py.auth.refusals import (
-    AuthNotEnabled,
-    AuthOldRevision,
-    AuthRefusal,
-    InvalidAuthToken,
-    NoPasswordUser,
-    RoleNotFound,
-    UserNotFound,
-    WrongPassword,
-)
 from dqlite_py.auth.state import READWRITE, ROOT_NAME, AuthState, Caller
 from dqlite_py.auth.tokens import AuthCommands, TokenProvider
 from dqlite_py.pb import auth_pb2
@@ -119,10 +109,10 @@ class AuthService:
         """
         try:
             response = await self._authenticate(request, client)
-        except AuthNotEnabled:
+        except refusals.AuthNotEnabled:
             raise  # clients that have a password always try it first
         except errors.DqliteError as error:
-            is_denied = isinstance(error, WrongPassword | NoPasswordUser)
+            is_denied = isinstance(error, refusals.WrongPassword | refusals.NoPasswordUser)
             outcome = AuditOutcome.DENIED if is_denied else AuditOutcome.FAILED
             user = request.name if request.name in self.cache.state.users else UNKNOWN_USER
             reason = type(error).__name__
@@ -137,23 +127,24 @@ class AuthService:
         for _ in range(MAX_LOGIN_ATTEMPTS):
             state = await self.linearizable_state()
             if not state.enabled:
-                raise AuthNotEnabled
+                raise refusals.AuthNotEnabled
             user = state.users.get(request.name)
             if request.ByteSize() > MAX_LOGIN_BYTES + (0 if user is None else len(request.name)):
-                raise WrongPassword  # an oversized request would hold memory while it is queued
+                # An oversized request would hold memory while it is queued.
+                raise refusals.WrongPassword
             if user is not None and user.no_password:
-                raise NoPasswordUser
+                raise refusals.NoPasswordUser
             stored = None if user is None else user.password
             if not await self.passwords.check_password(
                 stored, request.password, client=client, user=request.name
             ):
-                raise WrongPassword
+                raise refusals.WrongPassword
             try:
                 token = await self._tokens.issue_token(Caller(request.name, state.revision))
-            except AuthOldRevision:
+            except refusals.AuthOldRevision:
                 continue
             return rpc.AuthenticateResponse(header=self._header(), token=token)
-        raise AuthOldRevision
+        raise refusals.AuthOldRevision
 
     # --- changes -------------------------------------------------------------------------------
     async def apply_change(self, request: Any, caller: Caller | None) -> Any:
@@ -205,12 +196,12 @@ class AuthService:
         state = await self.linearizable_state()
         try:
             state.require_root(caller)
-        except AuthRefusal:
+        except refusals.AuthRefusal:
             if caller is None or caller.name != request.name:
                 raise
         user = state.users.get(request.name)
         if user is None:
-            raise UserNotFound
+            raise refusals.UserNotFound
         return rpc.AuthUserGetResponse(header=self._header(), roles=user.roles)
 
     async def user_list(
@@ -228,12 +219,12 @@ class AuthService:
         state = await self.linearizable_state()
         try:
             state.require_root(caller)
-        except AuthRefusal:
+        except refusals.AuthRefusal:
             if not state.has_role(caller, request.role):
                 raise
         granted = state.roles.get(request.role)
         if granted is None:
-            raise RoleNotFound
+            raise refusals.RoleNotFound
         response = rpc.AuthRoleGetResponse(header=self._header())
         if request.role == ROOT_NAME:
             response.perm.add(permType=READWRITE, range_end=b"\x00")
@@ -274,7 +265,7 @@ class AuthService:
 
 def _strip_bearer(token: str | bytes) -> str:
     if isinstance(token, bytes):
-        raise InvalidAuthToken
+        raise refusals.InvalidAuthToken
     if token[: len(BEARER_PREFIX)].lower() == BEARER_PREFIX:
         return token[len(BEARER_PREFIX) :].strip()
     return token

@@ -15,21 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from dqlite_py.auth.refusals import (
-    InvalidAuthManagement,
-    NoPasswordUser,
-    PermissionNotGiven,
-    PermissionNotGranted,
-    RoleAlreadyExists,
-    RoleEmpty,
-    RoleNotFound,
-    RoleNotGranted,
-    RootRoleNotExist,
-    RootUserNotExist,
-    UserAlreadyExists,
-    UserEmpty,
-    UserNotFound,
-)
+from dqlite_py.auth import refusals
 from dqlite_py.auth.state import ROOT_NAME, AuthState, RangePermission, User, is_valid_range
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import SqlConnection
@@ -176,9 +162,9 @@ def _enable(
         return state
     root = state.users.get(ROOT_NAME)
     if root is None:
-        raise RootUserNotExist
+        raise refusals.RootUserNotExist
     if ROOT_NAME not in root.roles:
-        raise RootRoleNotExist
+        raise refusals.RootRoleNotExist
     return replace(state, enabled=True)
 
 
@@ -196,9 +182,9 @@ def _add_user(
 ) -> AuthState:
     name = request.name
     if not name:
-        raise UserEmpty
+        raise refusals.UserEmpty
     if name in state.users:
-        raise UserAlreadyExists
+        raise refusals.UserAlreadyExists
     no_password = request.options.no_password
     password = b"" if no_password else _password(request.hashedPassword)
     return _with_user(session, state, name, User(password, no_password, ()))
@@ -209,7 +195,7 @@ def _delete_user(
 ) -> AuthState:
     name = request.name
     if state.enabled and name == ROOT_NAME:
-        raise InvalidAuthManagement
+        raise refusals.InvalidAuthManagement
     _user(state, name)
     _run(session, "DELETE FROM auth_users WHERE name=?", (name,))
     _run(session, "DELETE FROM auth_user_roles WHERE user=?", (name,))
@@ -234,7 +220,7 @@ def _grant_role(
     name, role = request.user, request.role
     user = _user(state, name)
     if role != ROOT_NAME and role not in state.roles:  # etcd behaviour: role root needs no record
-        raise RoleNotFound
+        raise refusals.RoleNotFound
     if role in user.roles:
         return state
     roles = tuple(sorted((*user.roles, role)))
@@ -246,10 +232,10 @@ def _revoke_role(
 ) -> AuthState:
     name, role = request.name, request.role
     if state.enabled and name == ROOT_NAME and role == ROOT_NAME:
-        raise InvalidAuthManagement
+        raise refusals.InvalidAuthManagement
     user = _user(state, name)
     if role not in user.roles:
-        raise RoleNotGranted
+        raise refusals.RoleNotGranted
     return _with_user(session, state, name, _without_role(user, role))
 
 
@@ -258,9 +244,9 @@ def _add_role(
 ) -> AuthState:
     name = request.name
     if not name:
-        raise RoleEmpty
+        raise refusals.RoleEmpty
     if name in state.roles:
-        raise RoleAlreadyExists
+        raise refusals.RoleAlreadyExists
     _run(session, "INSERT INTO auth_roles VALUES(?)", (name,))
     return _with_role(state, name, ())
 
@@ -270,7 +256,7 @@ def _delete_role(
 ) -> AuthState:
     name = request.role
     if state.enabled and name == ROOT_NAME:
-        raise InvalidAuthManagement
+        raise refusals.InvalidAuthManagement
     _role(state, name)
     _run(session, "DELETE FROM auth_roles WHERE name=?", (name,))
     _run(session, "DELETE FROM auth_permissions WHERE role=?", (name,))
@@ -284,10 +270,10 @@ def _grant_permission(
     session: SqlConnection, state: AuthState, request: rpc.AuthRoleGrantPermissionRequest
 ) -> AuthState:
     if not request.HasField("perm"):
-        raise PermissionNotGiven
+        raise refusals.PermissionNotGiven
     perm = request.perm
     if not is_valid_range(perm.key, perm.range_end):
-        raise InvalidAuthManagement
+        raise refusals.InvalidAuthManagement
     granted = list(_role(state, request.name))
     permission = RangePermission(perm.key, perm.range_end, perm.permType)
     for at, known in enumerate(granted):
@@ -310,7 +296,7 @@ def _revoke_permission(
     interval = (request.key, request.range_end)
     left = tuple(permission for permission in granted if permission[:2] != interval)
     if len(left) == len(granted):
-        raise PermissionNotGranted
+        raise refusals.PermissionNotGranted
     statement = "DELETE FROM auth_permissions WHERE role=? AND key=? AND range_end=?"
     _run(session, statement, (request.role, *interval))
     return _with_role(state, request.role, left)
@@ -334,14 +320,14 @@ _CHANGE_HANDLERS: dict[type, Callable[[SqlConnection, AuthState, Any], AuthState
 def _user(state: AuthState, name: str) -> User:
     user = state.users.get(name)
     if user is None:
-        raise UserNotFound
+        raise refusals.UserNotFound
     return user
 
 
 def _role(state: AuthState, name: str) -> tuple[RangePermission, ...]:
     granted = state.roles.get(name)
     if granted is None:
-        raise RoleNotFound
+        raise refusals.RoleNotFound
     return granted
 
 
@@ -349,7 +335,7 @@ def _password(encoded: str) -> bytes:
     try:
         return base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):
-        raise NoPasswordUser from None  # etcd behaviour
+        raise refusals.NoPasswordUser from None  # etcd behaviour
 
 
 def _without_role(user: User, role: str) -> User:

@@ -12,39 +12,20 @@ from typing import Any
 
 import msgpack
 
+from dqlite_py import errors
+from dqlite_py.cluster import join_protocol
 from dqlite_py.cluster.bootstrap import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
 from dqlite_py.cluster.initial_state import ClusterOrigin
 from dqlite_py.cluster.join_protocol import (
-    JOIN_PROTOCOL_VERSION,
-    NONCE_BYTES,
     JoinNonces,
     JoinProver,
     JoinRequest,
     JoinResponse,
     PendingChallenges,
     join_request_error,
-    make_prover,
-    member_to_pb,
-    portable_member_record,
 )
 from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, probe_key_of, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.errors import (
-    AuthenticationFailed,
-    ConfChangeInProgress,
-    DqliteError,
-    LearnerNotReady,
-    MemberNotEnoughStarted,
-    NoLeader,
-    NotLeader,
-    OutcomeUnknown,
-    PeerFailed,
-    PeerUnreachable,
-    RequestRefused,
-    TooManyLearners,
-    TooManyRequests,
-    UnhealthyCluster,
-)
 from dqlite_py.pb import join_pb2
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.frames import FrameError
@@ -178,15 +159,15 @@ def _decide_known_member(member: Member) -> ResumeMember | RejectJoin:
 ADMIT_PEER_CALL = "cluster.admit"
 ADMIT_TIMEOUT_S = 10.0
 # Errors that block a membership change only temporarily. Any other error needs an operator.
-TRANSIENT_ERRORS: dict[type[DqliteError], str] = {
-    NoLeader: "the cluster has no leader",
-    NotLeader: "leadership is moving",
-    PeerUnreachable: "the leader can not be reached",
-    ConfChangeInProgress: "another membership change is in progress",
-    TooManyLearners: "32 new members have not become voters yet",
-    UnhealthyCluster: "too few members are healthy",
-    MemberNotEnoughStarted: "too few members have started",
-    TooManyRequests: "the cluster is overloaded",
+TRANSIENT_ERRORS: dict[type[errors.DqliteError], str] = {
+    errors.NoLeader: "the cluster has no leader",
+    errors.NotLeader: "leadership is moving",
+    errors.PeerUnreachable: "the leader can not be reached",
+    errors.ConfChangeInProgress: "another membership change is in progress",
+    errors.TooManyLearners: "32 new members have not become voters yet",
+    errors.UnhealthyCluster: "too few members are healthy",
+    errors.MemberNotEnoughStarted: "too few members have started",
+    errors.TooManyRequests: "the cluster is overloaded",
 }
 
 
@@ -216,18 +197,20 @@ class JoinService:
         self, request: join_pb2.ChallengeRequest, _call: object = None
     ) -> join_pb2.ChallengeResponse:
         """Respond to a challenge; raise AuthenticationFailed for an unknown token or version."""
-        if request.version != JOIN_PROTOCOL_VERSION:
-            raise AuthenticationFailed(detail=f"join protocol {request.version} is not known here")
+        if request.version != join_protocol.JOIN_PROTOCOL_VERSION:
+            raise errors.AuthenticationFailed(
+                detail=f"join protocol {request.version} is not known here"
+            )
         token = next(
             (one for one in self._token.accepted_tokens if one.id == request.token_id), None
         )
         if token is None:
-            raise AuthenticationFailed(detail="unknown token")
-        nonces = JoinNonces(request.client_nonce, self._random_bytes(NONCE_BYTES))
+            raise errors.AuthenticationFailed(detail="unknown token")
+        nonces = JoinNonces(request.client_nonce, self._random_bytes(join_protocol.NONCE_BYTES))
         self._pending.issue(nonces, self._clock.now_s())
         own = self._replica.member_id
         return join_pb2.ChallengeResponse(
-            version=JOIN_PROTOCOL_VERSION,
+            version=join_protocol.JOIN_PROTOCOL_VERSION,
             server_nonce=nonces.server,
             cluster_id=self._replica.cluster_id,
             member_id=own,
@@ -263,20 +246,23 @@ class JoinService:
         return join_pb2.RedeemResponse(
             cluster_id=response.cluster_id,
             member_id=response.member_id,
-            members=[member_to_pb(replace(one, is_witness=False)) for one in response.members],
+            members=[
+                join_protocol.member_to_pb(replace(one, is_witness=False))
+                for one in response.members
+            ],
             refusal=response.refusal,
             retry=response.retry,
             proof=proofs.response_proof(nonces, join_request, response),
         )
 
     def _prover(self, token: ClusterToken) -> JoinProver:
-        return make_prover(token, self._replica.cluster_id, self._replica.member_id)
+        return join_protocol.make_prover(token, self._replica.cluster_id, self._replica.member_id)
 
     def _verify_redeem(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> JoinProver:
         """Return the prover of the token that the joiner used; raise AuthenticationFailed."""
         newest, *former = map(self._prover, self._token.accepted_tokens)
         for candidate in former:
-            with suppress(AuthenticationFailed):
+            with suppress(errors.AuthenticationFailed):
                 candidate.check_redeem(nonces, request, proof)
                 return candidate
         newest.check_redeem(nonces, request, proof)
@@ -298,8 +284,8 @@ class JoinService:
         payload = msgpack.packb([request.name, request.peer_urls, request.client_urls])
         try:
             data = await self._replica.call_leader(ADMIT_PEER_CALL, payload, ADMIT_TIMEOUT_S)
-        except (RequestRefused, OutcomeUnknown) as error:
-            if isinstance(error, OutcomeUnknown):
+        except (errors.RequestRefused, errors.OutcomeUnknown) as error:
+            if isinstance(error, errors.OutcomeUnknown):
                 # A retry is safe, because admission is idempotent.
                 return self._rejection(f"no answer from the leader: {error}", retry=True)
             transient = TRANSIENT_ERRORS.get(type(error))
@@ -336,11 +322,11 @@ class JoinService:
         A lock keeps two joiners with one name from racing.
         """
         if not self._replica.is_leader:
-            raise NotLeader
+            raise errors.NotLeader
         name, peer_urls, client_urls = msgpack.unpackb(payload)
         request = JoinRequest(name, tuple(peer_urls), tuple(client_urls))
         if self._admitting.locked():
-            raise ConfChangeInProgress
+            raise errors.ConfChangeInProgress
         async with self._admitting:
             await self._replica.read_barrier()
             decision = decide_admission(self._replica.members(), request)
@@ -361,7 +347,9 @@ class JoinService:
                 case AddMember():
                     member_id = await self._add(request, request.name)
                     self._warn_if_witness_redundant()
-            members = [portable_member_record(member) for member in self._replica.members()]
+            members = [
+                join_protocol.portable_member_record(member) for member in self._replica.members()
+            ]
             return _pack_decision(member_id, members, "")
 
     def _warn_if_witness_redundant(self) -> None:
@@ -383,7 +371,7 @@ class JoinService:
         if await ping_member(self._replica, member.id):
             return False
         if self._clock.now_s() - self._admitted_at_s.get(member.id, -math.inf) < MIN_STABLE_S:
-            raise ConfChangeInProgress
+            raise errors.ConfChangeInProgress
         return True
 
     async def _resume(self, member: Member, request: JoinRequest) -> int:
@@ -508,7 +496,7 @@ class PeerProbeService:
             "entered",
             response.cluster_id,
             response.member_id,
-            [portable_member_record(one) for one in response.members],
+            [join_protocol.portable_member_record(one) for one in response.members],
             None if self._origin is None else self._origin.to_list(),
             token,
         ]
@@ -532,9 +520,9 @@ async def ping_member(replica: ReplicaPort, member_id: int) -> bool:
     """Return whether a member responds on its peer port, whether or not it serves clients yet."""
     try:
         await replica.call_member(member_id, PING_PEER_CALL, b"", PING_TIMEOUT_S)
-    except PeerFailed:
+    except errors.PeerFailed:
         return True  # an earlier version replies that it does not know the call
-    except (RequestRefused, OutcomeUnknown):
+    except (errors.RequestRefused, errors.OutcomeUnknown):
         return False
     return True
 
@@ -635,9 +623,9 @@ class LearnerPromoter:
         """Promote the learner. Return the reason if that fails, and an empty string otherwise."""
         try:
             await self._replica.promote_member(member.id)
-        except LearnerNotReady:
+        except errors.LearnerNotReady:
             return "it has not caught up"
-        except (RequestRefused, OutcomeUnknown) as error:
+        except (errors.RequestRefused, errors.OutcomeUnknown) as error:
             # Retried in the next round, by whichever member is the leader then.
             return str(error)
         log.info("learner promoted", extra={"learner": f"{member.id:x}"})
@@ -648,7 +636,7 @@ class LearnerPromoter:
         reason = f"it was let in and gave no sign of life for {self._abandoned_after_s:g} s"
         try:
             await self._replica.remove_member(member.id)
-        except (RequestRefused, OutcomeUnknown) as error:
+        except (errors.RequestRefused, errors.OutcomeUnknown) as error:
             log.info("learner not removed", extra=_log_fields(member, str(error)))
         else:
             log.warning("learner removed", extra=_log_fields(member, reason))

@@ -21,16 +21,11 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Any
 
-from dqlite_py.cluster import ids
+from dqlite_py.cluster import ids, peer_probe
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, founder_state, joiner_state
 from dqlite_py.cluster.join_protocol import canonical_encode
 from dqlite_py.cluster.peer_probe import (
-    CERTIFICATE_PROBE_KEY,
-    MAX_FIRST_FRAME_BYTES,
     ProbeKey,
-    probe_key_of,
-    send_probe,
-    serve_probe,
 )
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
@@ -240,7 +235,11 @@ class BootstrapCredential:
     @property
     def probe_key(self) -> ProbeKey:
         """The key that authenticates this server's peer probes."""
-        return CERTIFICATE_PROBE_KEY if self.token is None else probe_key_of(self.token)
+        return (
+            peer_probe.CERTIFICATE_PROBE_KEY
+            if self.token is None
+            else peer_probe.probe_key_of(self.token)
+        )
 
     def cluster_token(self, received: str) -> ClusterToken:
         """Return the configured cluster token, or else the one received from a member."""
@@ -308,9 +307,11 @@ class ClusterBootstrap:
             if self._is_open and self._incoming_probes <= MAX_INCOMING_PROBES:
                 with suppress(TimeoutError, OSError):
                     async with asyncio.timeout(FIRST_FRAME_TIMEOUT_S):
-                        first = await read_frame_body(stream, MAX_FIRST_FRAME_BYTES)
+                        first = await read_frame_body(stream, peer_probe.MAX_FIRST_FRAME_BYTES)
                     keys = [self._credential.probe_key]
-                    await serve_probe(stream, first, keys, self._random_bytes, self._respond)
+                    await peer_probe.serve_probe(
+                        stream, first, keys, self._random_bytes, self._respond
+                    )
         finally:
             self._incoming_probes -= 1
             stream.close()
@@ -381,7 +382,7 @@ class ClusterBootstrap:
 
     async def _probe_url(self, url: str, request: list[Any], timeout_s: float) -> list[Any]:
         async with asyncio.timeout(timeout_s):
-            return await send_probe(
+            return await peer_probe.send_probe(
                 self._network, url, self._credential.probe_key, request, self._random_bytes
             )
 

@@ -17,7 +17,7 @@ from enum import Enum
 from random import SystemRandom
 from typing import Any
 
-from dqlite_py.cluster import ids
+from dqlite_py.cluster import ids, initial_state, joiner
 from dqlite_py.cluster.bootstrap import (
     BootstrapCandidate,
     BootstrapCredential,
@@ -29,18 +29,10 @@ from dqlite_py.cluster.initial_state import (
     ClusterOrigin,
     InitialState,
     MissingMember,
-    ensure_disk_id,
-    founder_state,
-    joiner_state,
-    load_missing_member,
-    store_missing_member,
 )
 from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.cluster.joiner import (
-    fetch_enrollment_status,
     join_cluster,
-    require_peers_accept_certificate,
-    require_usable_peer_certificate,
 )
 from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES
 from dqlite_py.cluster.tokens import ClusterToken
@@ -167,7 +159,7 @@ class FirstStart:
         )
         _require_matching_ca_pin(state.token, self._ca_bundle)
         given = state.token if self._config.join.token else None
-        missing, seen_now = load_missing_member(self._datadir), False
+        missing, seen_now = initial_state.load_missing_member(self._datadir), False
         if missing is None:
             own = self._config.member
             seconds = dial_wait_s(own.advertise_peer_urls)
@@ -181,7 +173,7 @@ class FirstStart:
             if missing is None:
                 return state
             # Persist this, because the dials stop once the operator has removed that member.
-            store_missing_member(self._datadir, missing)
+            initial_state.store_missing_member(self._datadir, missing)
             seen_now = True
         return await self._rejoin(missing, given, seen_now=seen_now)
 
@@ -219,12 +211,12 @@ class FirstStart:
         self, roster: BootstrapRoster, credential: BootstrapCredential
     ) -> InitialState:
         own = self._config.member
-        require_usable_peer_certificate(self._config.security.peer, own.advertise_peer_urls)
+        joiner.require_usable_peer_certificate(self._config.security.peer, own.advertise_peer_urls)
         candidate = BootstrapCandidate(
             own.name,
             own.advertise_peer_urls,
             () if self._config.join.witness else own.advertise_client_urls,
-            ensure_disk_id(self._datadir, secrets.token_bytes),
+            initial_state.ensure_disk_id(self._datadir, secrets.token_bytes),
             roster.digest,
         )
         bootstrap = ClusterBootstrap(
@@ -236,7 +228,7 @@ class FirstStart:
         config, own, peer = self._config, self._config.member, self._config.security.peer
         token = ClusterToken.parse(config.join.token)
         _require_reachable(own, config.join)
-        require_usable_peer_certificate(peer, own.advertise_peer_urls)
+        joiner.require_usable_peer_certificate(peer, own.advertise_peer_urls)
         if config.join.witness and (status := await self._status_for_witness(token)):
             return await self._join_as_witness(status, token)
         client_urls = () if config.join.witness else own.advertise_client_urls
@@ -248,18 +240,20 @@ class FirstStart:
             request,
             secrets.token_bytes,
             own=self._join_tls,
-            check_peers=lambda member_urls: require_peers_accept_certificate(
+            check_peers=lambda member_urls: joiner.require_peers_accept_certificate(
                 member_urls, peer, dialling
             ),
         )
         identity = MemberIdentity(response.cluster_id, response.member_id, own.name)
-        return joiner_state(identity, response.members, token)
+        return initial_state.joiner_state(identity, response.members, token)
 
     async def _status_for_witness(self, token: ClusterToken) -> Mapping[str, Any] | None:
         """Return a server's enrollment status if client ports refuse this witness's certificate."""
         if not is_witness_certificate(self._join_tls.certificate):
             return None
-        return await fetch_enrollment_status(self._config.join.server, token, REJOIN_TIMEOUT_S)
+        return await joiner.fetch_enrollment_status(
+            self._config.join.server, token, REJOIN_TIMEOUT_S
+        )
 
     async def _join_as_witness(
         self, status: Mapping[str, Any], token: ClusterToken
@@ -324,7 +318,7 @@ def create_single_member_cluster(
     origin = ClusterOrigin(
         cluster_id, (member,), admits_by_certificate=by_certificate and not given
     )
-    return founder_state(member, origin, token)
+    return initial_state.founder_state(member, origin, token)
 
 
 def bootstrap_roster(

@@ -21,17 +21,13 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from dqlite_py.cluster import enrollment
+from dqlite_py.cluster import enrollment, join_protocol
 from dqlite_py.cluster.ca_names import is_witness_certificate
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
 from dqlite_py.cluster.join_protocol import (
-    JOIN_PROTOCOL_VERSION,
-    NONCE_BYTES,
     JoinNonces,
     JoinRequest,
     JoinResponse,
-    make_prover,
-    member_from_pb,
 )
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, TlsConfig
@@ -42,16 +38,9 @@ from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.pb import join_pb2
 from dqlite_py.system.listening import describe_socket_error
+from dqlite_py.system.tls import authority
 from dqlite_py.system.tls.authority import (
     UntrustedServer,
-    certificate_problem_for_host,
-    client_context_for_bundle,
-    connect_tls,
-    fetch_ca_bundle,
-    probe_client_cert_by_shutdown,
-    probe_client_cert_over_http2,
-    read_pem,
-    system_ca_bundle,
 )
 from dqlite_py.system.tls.contexts import PLAINTEXT_PEER_REASONS, TlsFiles
 
@@ -138,7 +127,7 @@ async def _attempt(
     try:
         channel = await _open_channel(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
         response = await run_join_protocol(
-            channel, token, request, random_bytes(NONCE_BYTES), check_peers
+            channel, token, request, random_bytes(join_protocol.NONCE_BYTES), check_peers
         )
     except (ConnectionResetError, BrokenPipeError):
         return None, CONNECTION_CLOSED_MESSAGE
@@ -209,12 +198,12 @@ async def run_join_protocol(
     """
     challenge = await _challenge(channel, token, client_nonce)
     nonces = JoinNonces(client_nonce, challenge.server_nonce)
-    proofs = make_prover(token, challenge.cluster_id, challenge.member_id)
+    proofs = join_protocol.make_prover(token, challenge.cluster_id, challenge.member_id)
     await check_peers(challenge.peer_urls)
     response = await channel.call(
         REDEEM_METHOD,
         join_pb2.RedeemRequest(
-            version=JOIN_PROTOCOL_VERSION,
+            version=join_protocol.JOIN_PROTOCOL_VERSION,
             client_nonce=client_nonce,
             server_nonce=challenge.server_nonce,
             name=request.name,
@@ -228,7 +217,7 @@ async def run_join_protocol(
     result = JoinResponse(
         response.cluster_id,
         response.member_id,
-        tuple(member_from_pb(member) for member in response.members),
+        tuple(join_protocol.member_from_pb(member) for member in response.members),
         response.refusal,
         response.retry,
     )
@@ -243,13 +232,15 @@ async def _challenge(
     challenge = await channel.call(
         CHALLENGE_METHOD,
         join_pb2.ChallengeRequest(
-            version=JOIN_PROTOCOL_VERSION, client_nonce=client_nonce, token_id=token.id
+            version=join_protocol.JOIN_PROTOCOL_VERSION,
+            client_nonce=client_nonce,
+            token_id=token.id,
         ),
         join_pb2.ChallengeResponse,
         CHALLENGE_TIMEOUT_S,
     )
     nonces = JoinNonces(client_nonce, challenge.server_nonce)
-    proofs = make_prover(token, challenge.cluster_id, challenge.member_id)
+    proofs = join_protocol.make_prover(token, challenge.cluster_id, challenge.member_id)
     proofs.check_challenge(nonces, challenge.proof)
     return challenge
 
@@ -267,7 +258,9 @@ async def fetch_cluster_id(urls: Sequence[str], token: ClusterToken, own: TlsFil
     for url in urls:
         try:
             channel = await _open_channel(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
-            return (await _challenge(channel, token, secrets.token_bytes(NONCE_BYTES))).cluster_id
+            return (
+                await _challenge(channel, token, secrets.token_bytes(join_protocol.NONCE_BYTES))
+            ).cluster_id
         except OSError as error:
             failures.append(f"{url}: {describe_socket_error(error) or 'no response'}")
         except GrpcError as refusal:
@@ -332,7 +325,9 @@ class ServerTrust:
 
     def ssl_context(self) -> ssl.SSLContext:
         """Return a TLS client context with these certificates, which negotiates only HTTP/2."""
-        context = client_context_for_bundle(self.ca_bundle.decode("ascii"), self.client_files)
+        context = authority.client_context_for_bundle(
+            self.ca_bundle.decode("ascii"), self.client_files
+        )
         context.set_alpn_protocols(["h2"])
         return context
 
@@ -353,9 +348,9 @@ async def establish_trust(endpoint: Endpoint, token: ClusterToken, own: TlsFiles
 def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> ServerTrust:
     try:
         authorities = _authorities(endpoint, token, own)
-        context = client_context_for_bundle(authorities.decode("ascii"), own)
-        with connect_tls(endpoint.host, endpoint.port, context) as server:
-            refusal = probe_client_cert_over_http2(server, endpoint.host)
+        context = authority.client_context_for_bundle(authorities.decode("ascii"), own)
+        with authority.connect_tls(endpoint.host, endpoint.port, context) as server:
+            refusal = authority.probe_client_cert_over_http2(server, endpoint.host)
     except UntrustedServer as error:
         remedy = "" if token.ca_sha256 else NO_CA_PIN_HINT
         if remedy and getattr(error.__cause__, "reason", "") in PLAINTEXT_PEER_REASONS:
@@ -381,12 +376,12 @@ def _not_accepted(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:
 
 
 def _authorities(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> bytes:
-    given = read_pem(TlsFiles(ca_bundle=own.ca_bundle))[0] or b""
+    given = authority.read_pem(TlsFiles(ca_bundle=own.ca_bundle))[0] or b""
     if not token.ca_sha256:
-        return given or system_ca_bundle()
+        return given or authority.system_ca_bundle()
     if _matches_pin(given, token):
         return given
-    bundle = fetch_ca_bundle(endpoint.host, endpoint.port, own)
+    bundle = authority.fetch_ca_bundle(endpoint.host, endpoint.port, own)
     if not _matches_pin(bundle, token):
         raise UntrustedServer(
             "token CA hash does not match the Cluster CA certificate hash: "
@@ -408,7 +403,7 @@ def require_usable_peer_certificate(side: TlsConfig, peer_urls: Sequence[str]) -
     if not side.has_key_pair:
         return
     for endpoint in _tls_endpoints(peer_urls):
-        reason = certificate_problem_for_host(
+        reason = authority.certificate_problem_for_host(
             endpoint.host, TlsFiles(side.cert_file, side.key_file)
         )
         if reason:
@@ -445,8 +440,8 @@ def _tls_endpoints(urls: Sequence[str]) -> list[Endpoint]:
 def _test_handshake(endpoint: Endpoint, side: TlsConfig, dialling: ssl.SSLContext) -> None:
     """Try a blocking TLS handshake with a peer port; raise StartRefused if it is rejected."""
     try:
-        with connect_tls(endpoint.host, endpoint.port, dialling) as member:
-            refusal = probe_client_cert_by_shutdown(member)
+        with authority.connect_tls(endpoint.host, endpoint.port, dialling) as member:
+            refusal = authority.probe_client_cert_by_shutdown(member)
     except UntrustedServer as error:
         raise StartRefused(
             reason=f"the member at {endpoint} is not trusted: {error}; give the authority of the "

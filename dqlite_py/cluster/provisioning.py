@@ -14,15 +14,7 @@ from functools import partial
 
 from cryptography import x509
 
-from dqlite_py.cluster import ca_status, signing
-from dqlite_py.cluster.ca_names import (
-    CA_FILE,
-    CA_KEY_FILES,
-    CERTIFICATES_PENDING_FILE,
-    CLIENT_PAIR,
-    PEER_PAIR,
-    is_witness_certificate,
-)
+from dqlite_py.cluster import ca_names, ca_status, signing
 from dqlite_py.cluster.certificates import (
     KEY_PAIR_NAMES,
     CertificateDirectory,
@@ -82,8 +74,8 @@ class CertificateProvisioner:
         StartRefused, InvalidSetting and OSError.
         """
         directory, machine = self._directory, self._machine
-        has_ca = directory.has_file(CA_FILE) and (
-            machine.has_data or not directory.has_file(CERTIFICATES_PENDING_FILE)
+        has_ca = directory.has_file(ca_names.CA_FILE) and (
+            machine.has_data or not directory.has_file(ca_names.CERTIFICATES_PENDING_FILE)
         )
         # A machine without data may have missed a rotation, so it prefers the members' CA.
         if has_ca and (machine.has_data or not directory.is_managed or not machine.contact_urls):
@@ -178,12 +170,15 @@ class CertificateProvisioner:
 
     def _store(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
         directory = self._directory
-        if is_witness_certificate(directory.path(f"{PEER_PAIR}.crt")) != self._machine.is_witness:
+        if (
+            ca_names.is_witness_certificate(directory.path(f"{ca_names.PEER_PAIR}.crt"))
+            != self._machine.is_witness
+        ):
             directory.remove(
                 *(f"{name}.{kind}" for name in KEY_PAIR_NAMES for kind in ("crt", "key"))
             )
         if self._machine.is_witness:
-            directory.remove(f"{CLIENT_PAIR}.crt", f"{CLIENT_PAIR}.key")
+            directory.remove(f"{ca_names.CLIENT_PAIR}.crt", f"{ca_names.CLIENT_PAIR}.key")
         directory.store_cas(cas, keys)
 
     def _former_peers(self) -> list[str]:
@@ -216,7 +211,7 @@ class CertificateProvisioner:
 
 def give_ca_keys_to_server_user(directory: CertificateDirectory, owner_uid: int) -> None:
     """Let the server read the keys of a managed CA, which it sends to joining servers."""
-    for name in CA_KEY_FILES:
+    for name in ca_names.CA_KEY_FILES:
         if directory.is_managed and directory.has_file(name):
             os.chown(directory.path(name), owner_uid, -1)
 
@@ -249,7 +244,7 @@ def _presents_certificate_of(url: str, ca: CertificateAuthority) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.load_verify_locations(cadata=to_pem(ca.certificate).decode())
-    own = to_pem(ca.sign(CertificateProfile(CLIENT_PAIR), key.public_key())) + key_pem(key)
+    own = to_pem(ca.sign(CertificateProfile(ca_names.CLIENT_PAIR), key.public_key())) + key_pem(key)
     with pem.as_memory_path(own) as path:
         context.load_cert_chain(path)
     try:

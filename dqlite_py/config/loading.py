@@ -13,12 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from dqlite_py.config.data_directory import (
-    has_member_data,
-    last_peer_urls,
-    require_snapshot_directory,
-    resolve_data_directory,
-)
+from dqlite_py.config import data_directory
 from dqlite_py.config.endpoint import WILDCARD_HOSTS, Endpoint
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, flags_set_by_gates, ignored_gate_warnings
 from dqlite_py.config.settings import (
@@ -74,7 +69,9 @@ def _load(
     listens = sources.find("listen-peer-urls") is not None
     values.update(_peer_urls_from_initial_cluster(values, listens=listens))
     values.update(_peer_urls_for_joining(values, listens=listens))
-    data_dir = resolve_data_directory(values["data-dir"] or f"{values['name']}.dqlite")
+    data_dir = data_directory.resolve_data_directory(
+        values["data-dir"] or f"{values['name']}.dqlite"
+    )
     _require_backup_directories(values, data_dir)
     sources.notices += _idle_backup_settings(sources, values)
     if not listens and not values["initial-advertise-peer-urls"]:
@@ -106,12 +103,12 @@ def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> Non
 
     A destination that breaks later must not keep a member from restarting; `status` reports it.
     """
-    if has_member_data(data_dir):
+    if data_directory.has_member_data(data_dir):
         return
     if any(values[f"snapshot-{name}"] for name in ("dir", "schedule", "changes")):
-        require_snapshot_directory(values["snapshot-dir"] or f"{data_dir}-snapshots")
+        data_directory.require_snapshot_directory(values["snapshot-dir"] or f"{data_dir}-snapshots")
     if values["snapshot-mirror"]:
-        require_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
+        data_directory.require_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
 
 
 def _idle_backup_settings(
@@ -175,7 +172,7 @@ def _peer_urls_from_last_start(data_dir: str) -> dict[str, Any]:
 
     They may have been derived from ``--server``, which a restart does not need.
     """
-    urls = last_peer_urls(data_dir)
+    urls = data_directory.last_peer_urls(data_dir)
     if not urls:
         return {}
     endpoints = [Endpoint.parse("listen-peer-urls", url) for url in urls]

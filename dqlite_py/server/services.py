@@ -38,13 +38,7 @@ from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeS
 from dqlite_py.cluster.first_start import has_mutual_peer_tls
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import StartRefused
-from dqlite_py.kv.compactor import (
-    AutoCompactor,
-    CompactionPolicy,
-    Compactor,
-    PeriodicCompactionPolicy,
-    RevisionCompactionPolicy,
-)
+from dqlite_py.kv import compactor
 from dqlite_py.kv.hashkv import CorruptionChecker
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
@@ -175,21 +169,21 @@ class ServerServices:
         self._corruption = CorruptionChecker(replica, machine, interval_s=compare_every_s)
         self.background_tasks += [
             self.lease_service.run,
-            Compactor(replica, machine).run,
+            compactor.Compactor(replica, machine).run,
             self._corruption.run,
             *self._auto_compaction(),
         ]
 
     def _auto_compaction(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         settings, now_s = self._config.maintenance, self._world.clock.now_s
-        policy: CompactionPolicy
+        policy: compactor.CompactionPolicy
         if settings.retention_s:
-            policy = PeriodicCompactionPolicy(settings.retention_s, now_s())
+            policy = compactor.PeriodicCompactionPolicy(settings.retention_s, now_s())
         elif settings.retention_revisions:
-            policy = RevisionCompactionPolicy(settings.retention_revisions)
+            policy = compactor.RevisionCompactionPolicy(settings.retention_revisions)
         else:
             return []
-        return [AutoCompactor(self._replica, self._machine, policy, now_s).run]
+        return [compactor.AutoCompactor(self._replica, self._machine, policy, now_s).run]
 
     def _serve_watches(self) -> None:
         """Build the Watch service.

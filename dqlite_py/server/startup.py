@@ -12,15 +12,12 @@ from typing import Any, TypeVar
 from dqlite_py.backup import restore, rollback
 from dqlite_py.backup.restore import RevisionBump, StagedDatabases
 from dqlite_py.backup.threads import run_in_backup_thread
+from dqlite_py.cluster import initial_state
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.first_start import FirstStart, StartMode, choose_start_mode, ignored_settings
 from dqlite_py.cluster.initial_state import (
     ClusterOrigin,
     InitialState,
-    has_bootstrap_files,
-    load_origin,
-    remove_bootstrap_files,
-    store_initial_state,
 )
 from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.cluster.tokens import ClusterToken
@@ -85,7 +82,7 @@ async def open_or_join_cluster(
         if mode is StartMode.RESUME:
             token = _stored_token(datadir)
             await _resume(config, datadir, disk, token, security)
-            origin = load_origin(datadir)
+            origin = initial_state.load_origin(datadir)
         else:
             state = await _first_start(config, datadir, disk, security, mode, stop)
             token, origin = state.token, state.origin
@@ -94,7 +91,9 @@ async def open_or_join_cluster(
         )
     except BaseException as error:
         # Another process may have created or joined a cluster here since ``is_new`` was set.
-        is_empty = is_new and datadir.identity is None and not has_bootstrap_files(datadir)
+        is_empty = (
+            is_new and datadir.identity is None and not initial_state.has_bootstrap_files(datadir)
+        )
         if is_empty and isinstance(error, StartRefused | InvalidSetting):
             disk.rmtree(datadir.path)
         datadir.close()
@@ -125,7 +124,7 @@ async def _resume(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
 ) -> None:
     """Complete an interrupted first start or reset, and apply ``--force-new-cluster``."""
-    remove_bootstrap_files(datadir)
+    initial_state.remove_bootstrap_files(datadir)
     rollback.delete_record(datadir)
     resets.finish_interrupted_reset(datadir, disk)
     if config.reset.reset_and_serve:
@@ -230,7 +229,7 @@ async def _first_start(
         log.warning("snapshot not used: the cluster is there and lets this server back in")
         disk.rmtree(staged.directory)
     store_datadir_kind(datadir, witness=config.join.witness)
-    store_initial_state(datadir, disk, state)
+    initial_state.store_initial_state(datadir, disk, state)
     restore.install_staged(datadir, disk)
     if staged is not None and state.manifest.index:
         audit.log_event("cluster.restore", cluster=f"{state.identity.cluster_id:x}")

@@ -24,6 +24,7 @@ from dqlite_py.errors import DiskFull, StartRefused, classify_disk_error
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.seams import Disk, replace_file
 from dqlite_py.system.network import NetworkTls
+from dqlite_py.system.tls import expiry
 from dqlite_py.system.tls.authority import find_ca_bundle
 from dqlite_py.system.tls.contexts import (
     HandshakeMonitor,
@@ -33,15 +34,6 @@ from dqlite_py.system.tls.contexts import (
     TlsPolicy,
     client_context,
     server_context,
-)
-from dqlite_py.system.tls.expiry import (
-    CA_CERT,
-    CLIENT_CERT,
-    CRL,
-    SERVER_CERT,
-    CertificateRenewer,
-    ExpiryMonitor,
-    WatchedTlsFile,
 )
 from dqlite_py.system.tls.pem import file_stamps
 
@@ -91,7 +83,7 @@ class ServerTls:
     client_ca: ClientCaBundle | None  # verifies the client port
     peer_tls: NetworkTls | None
     join_files: TlsFiles  # the certificate and CAs for calling another member's client port
-    renewal: CertificateRenewer  # watches and renews the files while the server runs
+    renewal: expiry.CertificateRenewer  # watches and renews the files while the server runs
     jwt_keys: SigningKeys | None = None
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
 
@@ -150,8 +142,8 @@ def load_server_tls(
         peers = _peer_contexts(settings.peer, files["peer"], policy, refusals["peer"], enrollment)
     store = partial(_store_authority, disk, datadir)
     watched = [one for port in files for one in _watched_files(port, sides[port], files[port])]
-    renewal = CertificateRenewer(
-        ExpiryMonitor(watched),
+    renewal = expiry.CertificateRenewer(
+        expiry.ExpiryMonitor(watched),
         list(pairs.values()),
         bytes if authority is None else authority.pem,
         store,
@@ -183,13 +175,13 @@ def _periodic_work(
     return [*work, enrollment.end_audit_window]
 
 
-def _watched_files(port: str, side: TlsConfig, files: TlsFiles) -> list[WatchedTlsFile]:
+def _watched_files(port: str, side: TlsConfig, files: TlsFiles) -> list[expiry.WatchedTlsFile]:
     """Return the files of one port that have an expiry date."""
     every = (
-        WatchedTlsFile(port, SERVER_CERT, files.certificate),
-        WatchedTlsFile(port, CLIENT_CERT, side.client_cert_file),
-        WatchedTlsFile(port, CA_CERT, files.ca_bundle),
-        WatchedTlsFile(port, CRL, files.revocation_lists),
+        expiry.WatchedTlsFile(port, expiry.SERVER_CERT, files.certificate),
+        expiry.WatchedTlsFile(port, expiry.CLIENT_CERT, side.client_cert_file),
+        expiry.WatchedTlsFile(port, expiry.CA_CERT, files.ca_bundle),
+        expiry.WatchedTlsFile(port, expiry.CRL, files.revocation_lists),
     )
     return [file for file in every if file.path]
 

@@ -15,16 +15,12 @@ from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
-from dqlite_py.api.sql_http import bidi_call
+from dqlite_py.api.sql_http import bidi_call, script_parser
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE, ResultsWriter
 from dqlite_py.api.sql_http.script_parser import (
-    BEGIN_PATTERN,
-    FOREIGN_KEYS_PRAGMA_PATTERN,
-    NESTED_BEGIN_MESSAGE,
     ScriptStep,
     TransactionNesting,
-    statement_error,
 )
 from dqlite_py.api.sql_http.statements import (
     READ_ONLY_KEYWORDS,
@@ -92,7 +88,8 @@ class StepQueue:
     def leading_steps_before_pragma(self) -> Iterator[ScriptStep]:
         """Like ``leading_plain_steps``, but also stop at PRAGMA foreign_keys."""
         return takewhile(
-            lambda step: not FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql), self.leading_plain_steps()
+            lambda step: not script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql),
+            self.leading_plain_steps(),
         )
 
     def pop_statements(self, steps: Iterable[ScriptStep]) -> list[pb.Statement]:
@@ -170,11 +167,11 @@ class HttpScriptRunner:
                 await self._steps.skip_rest_of_string()
                 await self._results.add_error(error, self._timing())
                 # The statements after a failed BEGIN were not meant to be committed on their own.
-                if BEGIN_PATTERN.match(step.sql):
+                if script_parser.BEGIN_PATTERN.match(step.sql):
                     await self._fail_the_rest()
             elif nesting.is_open:
                 await self._explicit_transaction()
-            elif FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql):
+            elif script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql):
                 _, value = sqltext.parse_pragma(step.sql)
                 self._statements.connection.foreign_keys = sqltext.is_pragma_on(value or "")
                 self._buffer_result(pb.Result())
@@ -209,7 +206,9 @@ class HttpScriptRunner:
             await self._flush_buffered()
 
     async def _fail_the_rest(self) -> None:
-        not_run = statement_error(f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT)
+        not_run = script_parser.statement_error(
+            f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT
+        )
         while await self._steps.peek() is not None:
             await self._steps.skip_rest_of_string()
             await self._results.add_error(not_run)
@@ -316,7 +315,9 @@ class HttpScriptRunner:
         """
         # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
-            pb.Statement() if FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql) else step.to_statement()
+            pb.Statement()
+            if script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql)
+            else step.to_statement()
             for step in islice(steps, self._batch_steps if self._sends_batches else 1)
         ]
         response = await self._send(stream, statements)
@@ -342,7 +343,7 @@ class HttpScriptRunner:
             if response.results or response.error.message != _UNKNOWN_REQUEST:
                 return response
             if self._options.is_enabled("qualify_columns"):
-                raise _Aborted(statement_error(CANNOT_QUALIFY_MESSAGE, SQLITE_MISUSE))
+                raise _Aborted(script_parser.statement_error(CANNOT_QUALIFY_MESSAGE, SQLITE_MISUSE))
             self._sends_batches = False
         response = await self._timed_exchange(stream, pb.TransactRequest(execute=statements[0]))
         if not response.HasField("error"):
@@ -357,7 +358,9 @@ class HttpScriptRunner:
             async with asyncio.timeout(self._remaining_s):
                 response: pb.TransactResponse = await stream.exchange(request)
         except TimeoutError:
-            raise _Aborted(statement_error(DB_TIMEOUT_MESSAGE, SQLITE_INTERRUPT)) from None
+            raise _Aborted(
+                script_parser.statement_error(DB_TIMEOUT_MESSAGE, SQLITE_INTERRUPT)
+            ) from None
         if self._remaining_s is not None:
             self._remaining_s -= time.perf_counter() - self._started_s
         return response
@@ -384,7 +387,9 @@ class HttpScriptRunner:
             self._string_changes = 0
             self._buffered_bytes += result.ByteSize()
             if self._buffered_bytes > MAX_BUFFERED_RESULT_BYTES and result.columns:
-                raise _Aborted(statement_error(RESULTS_TOO_LARGE_MESSAGE, SQLITE_TOOBIG))
+                raise _Aborted(
+                    script_parser.statement_error(RESULTS_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
+                )
             self._buffered.append(_BufferedResult(result, self._timing()))
         self._steps.parsed.popleft()
 
@@ -398,7 +403,7 @@ class HttpScriptRunner:
         self._replace_successes(pb.Result())
 
     def _fail_buffered(self, message: str) -> None:
-        self._replace_successes(statement_error(message, SQLITE_ABORT))
+        self._replace_successes(script_parser.statement_error(message, SQLITE_ABORT))
 
     def _replace_successes(self, outcome: pb.Result | pb.StatementError) -> None:
         self._buffered = [
@@ -438,8 +443,12 @@ def adapt_to_url_transaction(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep
     for step in steps:
         verb = None if step.control is None else step.control.verb
         if verb in {"BEGIN", "COMMIT", "ROLLBACK"}:
-            reason = NESTED_BEGIN_MESSAGE if verb == "BEGIN" else "cannot end the transaction early"
-            error = statement_error(URL_TRANSACTION_MESSAGE.format(reason, verb))
+            reason = (
+                script_parser.NESTED_BEGIN_MESSAGE
+                if verb == "BEGIN"
+                else "cannot end the transaction early"
+            )
+            error = script_parser.statement_error(URL_TRANSACTION_MESSAGE.format(reason, verb))
             yield ScriptStep(step.sql, step.ends_string, error=error)
         else:
             yield step._replace(control=None)
@@ -471,7 +480,7 @@ async def run_read_only_script(
         if failure is None and response is not None and response.HasField("error"):
             failure = response.error
         if failure is None and number == len(steps) and nesting.is_open:
-            failure = statement_error(LEFT_OPEN_MESSAGE, SQLITE_ABORT)
+            failure = script_parser.statement_error(LEFT_OPEN_MESSAGE, SQLITE_ABORT)
         if not step.ends_string:
             continue
         if failure is not None:
