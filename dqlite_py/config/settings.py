@@ -14,7 +14,7 @@ from typing import Any
 
 from dqlite_py.config import parsing
 from dqlite_py.config.backup_settings import ResetConfig, RestoreConfig, SnapshotConfig
-from dqlite_py.config.declaration import Setting, setting
+from dqlite_py.config.declaration import Setting, setting, switch_setting, text_setting
 from dqlite_py.config.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.config.etcd_flags import parse_feature_gates
 from dqlite_py.config.parsing import JwtConfig
@@ -44,10 +44,8 @@ class MemberConfig:
     name: str = setting(
         "name", parsing.parse_member_name, "default", "Human-readable name of this member."
     )
-    data_dir: str = setting(
+    data_dir: str = text_setting(
         "data-dir",
-        parsing.parse_text,
-        "",
         "Directory of this member's data. [default: NAME.dqlite]",
     )
     listen_client_urls: tuple[str, ...] = setting(
@@ -233,27 +231,21 @@ class JoinConfig:
         "etcd-cluster",
         "Separates the ids of different clusters.",
     )
-    cluster_init: bool = setting(
-        "cluster-init", parsing.parse_bool, False, "Start the first server of a cluster."
-    )
+    cluster_init: bool = switch_setting("cluster-init", "Start the first server of a cluster.")
     server: tuple[str, ...] = setting(
         "server",
         parsing.urls_parser(TCP_SCHEMES),
         "",
         "Client URLs of members of the cluster to join.",
     )
-    token: str = setting(  # read from ``token_file`` if that is set
+    token: str = text_setting(  # read from ``token_file`` if that is set
         "token",
-        parsing.parse_text,
-        "",
         "Secret shared by all members of a cluster.",
         is_secret=True,
     )
-    token_file: str = setting("token-file", parsing.parse_text, "", "File that holds the token.")
-    restore: str = setting(
+    token_file: str = text_setting("token-file", "File that holds the token.")
+    restore: str = text_setting(
         "restore",
-        parsing.parse_text,
-        "",
         "Snapshot, backup directory or bucket that a new cluster starts from.",
     )
     bump_revision: int = setting(
@@ -262,17 +254,13 @@ class JoinConfig:
         0,
         "With a restore: added to the newest revision, so that no client has seen the result.",
     )
-    mark_compacted: bool = setting(
+    mark_compacted: bool = switch_setting(
         "mark-compacted",
-        parsing.parse_bool,
-        False,
         "With --bump-revision: watchers of the old cluster are told to read anew.",
     )
 
-    witness: bool = setting(
+    witness: bool = switch_setting(
         "witness",
-        parsing.parse_bool,
-        False,
         "Join two servers as the third that votes: without databases and clients.",
     )
     witness_log_mib: int = setting(
@@ -342,9 +330,7 @@ class ServingConfig:
         "20s",
         "Time for that sign, after which the client is disconnected; 0: no limit.",
     )
-    reuse_port: bool = setting(
-        "socket-reuse-port", parsing.parse_bool, False, "Set SO_REUSEPORT on listening sockets."
-    )
+    reuse_port: bool = switch_setting("socket-reuse-port", "Set SO_REUSEPORT on listening sockets.")
     json_gateway: bool = setting(
         "enable-grpc-gateway", parsing.parse_bool, True, "Serve the API as JSON over HTTP as well."
     )
@@ -444,10 +430,8 @@ class MaintenanceConfig:
         "0s",
         "Time between comparisons of the members' data by the leader; 0: none.",
     )
-    initial_corrupt_check: bool = setting(
+    initial_corrupt_check: bool = switch_setting(
         "initial-corrupt-check",
-        parsing.parse_bool,
-        False,
         "Compare this member's data with the others' before serving clients.",
     )
     page_check_mib_per_s: int = setting(
@@ -517,42 +501,26 @@ PEER_TLS_PORT = TlsPort("peer", "peer-", "members", "members that are dialled")
 class TlsConfig:
     """The TLS settings of one port. Files are paths of PEM files, empty if not given."""
 
-    cert_file: str = setting(
-        "{prefix}cert-file", parsing.parse_text, "", "PEM certificate to serve {others} with."
-    )
-    key_file: str = setting(
-        "{prefix}key-file", parsing.parse_text, "", "PEM key of that certificate."
-    )
-    trusted_ca_file: str = setting(
+    cert_file: str = text_setting("{prefix}cert-file", "PEM certificate to serve {others} with.")
+    key_file: str = text_setting("{prefix}key-file", "PEM key of that certificate.")
+    trusted_ca_file: str = text_setting(
         "{prefix}trusted-ca-file",
-        parsing.parse_text,
-        "",
         "PEM authorities whose certificates are accepted; {others} must show one.",
     )
-    client_cert_auth: bool = setting(
+    client_cert_auth: bool = switch_setting(
         "{prefix}client-cert-auth",
-        parsing.parse_bool,
-        False,
         "Refuse {others} without a certificate.",
     )
-    auto_tls: bool = setting(
+    auto_tls: bool = switch_setting(
         "{prefix}auto-tls",
-        parsing.parse_bool,
-        False,
         "Serve {others} with a certificate of the server's own making.",
     )
-    crl_file: str = setting(
-        "{port}-crl-file", parsing.parse_text, "", "Lists of revoked certificates, as PEM or DER."
-    )
-    client_cert_file: str = setting(  # instead of ``cert_file``
+    crl_file: str = text_setting("{port}-crl-file", "Lists of revoked certificates, as PEM or DER.")
+    client_cert_file: str = text_setting(  # instead of ``cert_file``
         "{prefix}client-cert-file",
-        parsing.parse_text,
-        "",
         "PEM certificate shown to {dialled}. [default: {prefix}cert-file]",
     )
-    client_key_file: str = setting(
-        "{prefix}client-key-file", parsing.parse_text, "", "PEM key of that certificate."
-    )
+    client_key_file: str = text_setting("{prefix}client-key-file", "PEM key of that certificate.")
     allowed_names: tuple[str, ...] = setting(  # empty: any
         "{port}-cert-allowed-cn",
         parsing.parse_names,
