@@ -118,7 +118,7 @@ class ServerPorts:
             replica, metrics, services.unguarded_handlers(), self._routes, self._dispatcher
         )
         authenticator = self._build_authenticator(services.auth_service)
-        self._status = StatusSite(status_sources, services.auth_service, authenticator, token)
+        self._status = StatusSite(status_sources, authenticator, token)
         self.run_sampler = self._status.history.run
         self._clients = ClientPortServer(
             self._routes,

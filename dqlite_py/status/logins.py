@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from dqlite_py.api.error_codes import grpc_status_of
 from dqlite_py.api.http_auth import HttpAuthenticator
-from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import AuthNotEnabled
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import InvalidSetting, TooManyRequests
@@ -43,11 +42,10 @@ class StatusPageLogins:
     def __init__(
         self,
         dependencies: StatusDependencies,
-        auth_cache: AuthCache,
         authenticator: HttpAuthenticator,
         token: ClusterToken,
     ) -> None:
-        self._auth_cache = auth_cache
+        self._auth_cache = authenticator.auth_service.cache
         self._authenticator = authenticator
         self._route = dependencies.routes[AUTHENTICATE_PATH]
         self._dispatcher = dependencies.dispatcher

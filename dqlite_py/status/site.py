@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.web import PathHandler
-from dqlite_py.auth.service import AuthService
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.replica.replica import Replica
@@ -47,12 +46,10 @@ class StatusSite(PathHandler):
     def __init__(
         self,
         dependencies: StatusDependencies,
-        users: AuthService,
         authenticator: HttpAuthenticator,
         token: ClusterToken,
     ) -> None:
         self._dependencies = dependencies
-        self._users = users
         self._authenticator = authenticator
         self._token = token
         self._pages: StatusPages | None = None
@@ -69,9 +66,7 @@ class StatusSite(PathHandler):
             from dqlite_py.status.logins import StatusPageLogins
             from dqlite_py.status.pages import StatusPages
 
-            logins = StatusPageLogins(
-                self._dependencies, self._users.cache, self._authenticator, self._token
-            )
+            logins = StatusPageLogins(self._dependencies, self._authenticator, self._token)
             self._pages = StatusPages(self._dependencies, logins, self._authenticator)
         await self._pages.handle_request(request, response)
 
