@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
 
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT
@@ -15,10 +18,12 @@ ENDLESS = """INSERT INTO t(b) WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT 
     SELECT count(*) FROM r"""
 
 
-def test_only_cpu_time_counts() -> None:
+def test_only_cpu_time_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     used_s = [7.0]
+    clock = SimpleNamespace(thread_time=lambda: used_s[0], pthread_getcpuclockid=lambda _: 0)
+    monkeypatch.setattr("dqlite_py.sql.limits.time", clock)
     for asked_ms, limit_s in ((0, 5.0), (9000, 5.0), (2000, 2.0)):
-        work = CpuDeadline(asked_ms, 5.0, lambda: used_s[0])
+        work = CpuDeadline(asked_ms, 5.0)
         work.start()
         used_s[0] += limit_s
         assert not work.is_expired()
