@@ -222,14 +222,11 @@ class Http1Protocol(asyncio.Protocol):
         if request is None:
             return False
         body = RequestBodyReader(self._connection, self._transport, self._limits)
+        method, (path, query) = request.method.decode("ascii"), _split_target(request)
+        peer = self._secure, self._certificate_name, self._client_address
+        web_request = WebRequest(method, path, query, _headers(request), body, *peer)
         self._exchange = exchange = H11Exchange(
-            self._connection,
-            self._transport,
-            request,
-            body,
-            secure=self._secure,
-            certificate_name=self._certificate_name,
-            client=self._client_address,
+            self._connection, self._transport, web_request, body
         )
         # With both headers, a proxy may disagree about where the body ends (RFC 9112 section 6.1).
         is_ambiguous = {"transfer-encoding", "content-length"} <= exchange.request.headers.keys()
@@ -676,30 +673,16 @@ class H11Exchange:
         self,
         connection: h11.Connection,
         wire: BufferedTransport,
-        request: h11.Request,
+        request: WebRequest,
         body: RequestBodyReader,
-        *,
-        secure: bool,
-        certificate_name: str | None,
-        client: str,
     ) -> None:
         self._connection = connection
         self._wire = wire
         self._body = body
-        self._is_head = request.method == b"HEAD"
+        self._is_head = request.method == "HEAD"
         self.close_after = False  # send "connection: close", and close after the response
         self.status = 0  # 0 until the response has started
-        path, query = _split_target(request)
-        self.request = WebRequest(
-            method=request.method.decode("ascii"),
-            path=path,
-            query=query,
-            headers=_headers(request),
-            chunks=body,
-            secure=secure,
-            certificate_name=certificate_name,
-            client_address=client,
-        )
+        self.request = request
 
     # --- the response -----------------------------------------------------------------------------
     async def start(

@@ -36,6 +36,7 @@ KeyReadPredicate = Callable[[bytes], bool]
 _JSON_STARTS = (b"{", b"[")
 _CONTENT_COLUMNS = ("key", "value", "json")
 _VERSION_COLUMNS = ("create_revision", "version", "lease")
+_MEMBER_COLUMNS = ("id", "name", "peer_urls", "client_urls", "is_learner", "is_leader")
 _FIELDS = "row.key, row.id, row.create_revision, row.version, row.lease"
 _LIVE = """SELECT {fields} FROM (SELECT MAX(id) AS newest FROM revisions
     WHERE id < ?1 AND {interval} GROUP BY key HAVING MAX(id) & 1 = 0) AS live
@@ -80,13 +81,14 @@ class KeyspaceTables:
         def run(view: RevisionView) -> tuple[T, int]:
             allowed = None if state.is_root(caller) else may_read
             present = indexes.load_indexes(view.session)
+            members = list(_member_rows(self._replica))  # the same for every scan of the query
             tables: dict[str, VirtualTableSource] = {
                 "kv": _KeysTable(view, allowed, present, tenant),
                 "kv_at": _KeysAtTable(view, allowed, present, tenant),
                 "kv_history": _HistoryTable(view, allowed, present, tenant),
-                "indexes": _IndexesTable(present),
-                "leases": _LeasesTable(view, allowed),
-                "members": _MembersTable(self._replica),
+                "indexes": _PlainTable(("name", "expression"), lambda: present),
+                "leases": _PlainTable(("id", "ttl_s"), lambda: _lease_rows(view, allowed)),
+                "members": _PlainTable(_MEMBER_COLUMNS, lambda: members),
             }
             return query(tables), view.revision
 
@@ -233,66 +235,38 @@ class _HistoryTable(_KeysTable):
 
 
 class _PlainTable:
-    """A table without parameters, key ranges or indexes."""
+    """A table without parameters, key ranges or indexes. Every scan calls ``read_rows``."""
 
     parameters: tuple[str, ...] = ()
     keyed = False
     indexes: Mapping[str, str] = MappingProxyType({})
 
-
-class _IndexesTable(_PlainTable):
-    """The table ``indexes``: the expression indexes that users have created on the keyspace."""
-
-    columns: tuple[str, ...] = ("name", "expression")
-
-    def __init__(self, present: Iterable[ExpressionIndex]) -> None:
-        self._present = present
+    def __init__(self, columns: tuple[str, ...], read_rows: Callable[[], Iterable[Row]]) -> None:
+        self.columns = columns
+        self._read_rows = read_rows
 
     def rows(self, _wanted: TableScanRequest) -> Iterator[Row]:
-        """Yield the indexes, ordered by name."""
-        yield from self._present
+        """Yield all rows."""
+        yield from self._read_rows()
 
 
-class _LeasesTable(_PlainTable):
-    """The table ``leases``: the leases whose keys the caller may read.
+def _lease_rows(view: RevisionView, may_read: KeyReadPredicate | None) -> Iterator[Row]:
+    """Yield the rows of the table ``leases``: the leases whose keys the caller may read.
 
-    It shows the granted TTL, because only the leader knows the remaining time.
+    A row shows the granted TTL, because only the leader knows the remaining time.
     """
-
-    columns: tuple[str, ...] = ("id", "ttl_s")
-
-    def __init__(self, view: RevisionView, may_read: KeyReadPredicate | None) -> None:
-        self._view = view
-        self._may_read = may_read
-
-    def rows(self, _wanted: TableScanRequest) -> Iterator[Row]:
-        """Yield the leases, ordered by id."""
-        session, may_read = self._view.session, self._may_read
-        for lease, ttl_s in leases.load_leases(session):
-            if may_read is None or all(map(may_read, leases.keys_of_lease(session, lease))):
-                yield lease, ttl_s
+    for lease, ttl_s in leases.load_leases(view.session):
+        if may_read is None or all(map(may_read, leases.keys_of_lease(view.session, lease))):
+            yield lease, ttl_s
 
 
-class _MembersTable(_PlainTable):
-    """The table ``members``. IDs are hexadecimal, as etcdctl shows them."""
-
-    columns: tuple[str, ...] = ("id", "name", "peer_urls", "client_urls", "is_learner", "is_leader")
-
-    def __init__(self, replica: ReplicaPort) -> None:
-        self._members = replica.members()
-        self._leader_id = replica.leader_id
-
-    def rows(self, _wanted: TableScanRequest) -> Iterator[Row]:
-        """Yield all members."""
-        for member in self._members:
-            yield (
-                f"{member.id:x}",
-                member.name,
-                ",".join(member.peer_urls),
-                ",".join(member.client_urls),
-                int(member.is_learner),
-                int(member.id == self._leader_id),
-            )
+def _member_rows(replica: ReplicaPort) -> Iterator[Row]:
+    """Yield the rows of the table ``members``. IDs are hexadecimal, as etcdctl shows them."""
+    leader_id = replica.leader_id
+    for member in replica.members():
+        urls = ",".join(member.peer_urls), ",".join(member.client_urls)
+        roles = int(member.is_learner), int(member.id == leader_id)
+        yield f"{member.id:x}", member.name, *urls, *roles
 
 
 def _text(value: bytes | None) -> Value:
