@@ -168,6 +168,11 @@ class PeerTransport:
         """Return each member's ``PeerInfo`` from its last handshake, even if it is offline now."""
         return dict(self._peer_infos)
 
+    def peer_supports(self, member_id: int, version: int) -> bool:
+        """Return whether a member's last handshake agreed on at least this protocol version."""
+        peer_info = self._peer_infos.get(member_id)
+        return peer_info is not None and peer_info.protocol_version >= version
+
     def wall_clock(self, member_id: int) -> PeerClockEstimate | None:
         """Return the estimate of a peer's wall clock; None if the member is not a peer."""
         peer = self._peers.get(member_id)

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 from dqlite_py.errors import BadLeaderTransferee, NotLeader, RequestTimeout
@@ -24,25 +25,19 @@ _ALL_FULL_PAUSE_S: Final = 60.0  # between transfers; reports do not show an exh
 _STALL_TIMEOUT_S: Final = 3.0  # shorter than the request timeout
 
 
+@dataclass(eq=False, repr=False)
 class FullDiskHandoff:
     """Transfers leadership when the leader's full disk blocks work that another server could do."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        driver: RaftDriver,
-        checkpointer: Checkpointer,
-        databases: DatabaseSet,
-        membership: MembershipChanger,
-        reports: Callable[[], Mapping[int, SpaceReport]],
-    ) -> None:
-        """``reports`` returns the latest free-space report of each member."""
-        self._env = env
-        self._driver = driver
-        self._reports = reports
-        self._checkpointer = checkpointer
-        self._databases = databases
-        self._membership = membership
+    _env: ReplicaEnv
+    _driver: RaftDriver
+    _checkpointer: Checkpointer
+    _databases: DatabaseSet
+    _membership: MembershipChanger
+    # Returns the latest free-space report of each member.
+    _reports: Callable[[], Mapping[int, SpaceReport]]
+
+    def __post_init__(self) -> None:
         self._tried_s = -math.inf
 
     def transfer_if_blocked(self) -> None:
@@ -155,14 +150,9 @@ class OneWayLinkHandoff:
 
     async def _transfer_leadership(self, member_id: int) -> None:
         progress = self._peer_view.raft.progress
-        answering = self._peer_view.transport.inbound_members()
-        candidates = [
-            member.id
-            for member in self._peer_view.catalog.members
-            if not (member.is_learner or member.is_witness)
-            and member.id in answering
-            and member.id in progress
-        ]
+        inbound = self._peer_view.transport.inbound_members()
+        voters = self._peer_view.catalog.voting_server_ids()
+        candidates = [voter for voter in voters if voter in inbound and voter in progress]
         if not candidates:  # pragma: no cover - no reachable voter
             return
         self._env.log_info(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -123,37 +124,33 @@ class StreamingQuery(StreamedRead):
         return self.has_sent_rows
 
 
+@dataclass(eq=False, repr=False)
 class UserDatabases:
     """Manages and accesses all databases except the primary one, by name. Event loop only."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        databases: DatabaseSet,
-        leadership: Leadership,
-        driver: RaftDriver,
-        router: LeaderRouter,
-        exporter: DatabaseExporter,
-    ) -> None:
-        self._env = env
-        self._databases = databases
-        self._leadership = leadership
-        self._driver = driver
-        self._router = router
-        self._exporter = exporter
+    _env: ReplicaEnv
+    _databases: DatabaseSet
+    _leadership: Leadership
+    _driver: RaftDriver
+    _router: LeaderRouter
+    _exporter: DatabaseExporter
+
+    def __post_init__(self) -> None:
         # Spools have their own thread, so that they cannot delay checkpoints and snapshots.
-        self._spool_files = FileWorker(env.workers.create_worker("sql-files"), EXPORT_DIRECTORY)
+        self._spool_files = FileWorker(
+            self._env.workers.create_worker("sql-files"), EXPORT_DIRECTORY
+        )
         self._catalog_lock = asyncio.Lock()
         # Called with the name of a database that is about to be dropped, to end its statements.
         self.interrupt_writes: Callable[[str], None] | None = None
         self._proposed = (0, 0)  # the term and index of the last catalog change
-        router.register("database.create", self._serve_create)
-        router.register("database.drop", self._serve_drop)
-        router.register(
+        self._router.register("database.create", self._serve_create)
+        self._router.register("database.drop", self._serve_drop)
+        self._router.register(
             _CREATE_WITH_FOREIGN_KEYS_CALL, partial(self._serve_create, foreign_keys=True)
         )
-        router.register(_DROP_UNWRITTEN_CALL, partial(self._serve_drop, if_unwritten=True))
-        router.register("database.quota", self._serve_quota)
+        self._router.register(_DROP_UNWRITTEN_CALL, partial(self._serve_drop, if_unwritten=True))
+        self._router.register("database.quota", self._serve_quota)
 
     def list_databases(self) -> list[DatabaseStatus]:
         """Return the status of each user database on this member, ordered by name."""

@@ -270,7 +270,9 @@ class Witness:
         self._queue: asyncio.Queue[Message] = asyncio.Queue()
         self._trim_lock = asyncio.Lock()  # serializes trimming and snapshot installation
         self._logged_leader_id = 0
-        self._covers: bool | None = None
+        # Whether this witness retains every entry that any server lacks; None if unknown. While it
+        # does not, the cluster cannot survive the loss of the server that has those entries.
+        self.covers_servers: bool | None = None
         self._reported_covers: bool | None = None  # the value last sent to the leader
         self._logged_covers: bool | None = True  # the value last logged
         self._connected: frozenset[int] = frozenset()
@@ -380,14 +382,6 @@ class Witness:
         """Whether this witness is the leader, which it is only until a server has caught up."""
         return self.raft.role is Role.LEADER  # pragma: no cover - tested on real servers
 
-    @property
-    def covers_servers(self) -> bool | None:
-        """Whether this witness retains every entry that any server lacks; None if unknown.
-
-        While it does not, the cluster cannot survive the loss of the server that has those entries.
-        """
-        return self._covers
-
     def space_report(self) -> SpaceReport:
         """Measure and return this witness's free disk space. Raises DiskFailed."""
         owed_bytes = self.storage.unallocated_bytes
@@ -493,7 +487,7 @@ class Witness:
             await asyncio.sleep(_POLL_S)
             grown = self.retention.record_growth(self.applied.index, self.storage.bytes_written)
             is_short = self._log_preallocator.lacks_space or self.driver.is_log_full
-            is_due = grown or is_short or not (self._covers and self._reported_covers)
+            is_due = grown or is_short or not (self.covers_servers and self._reported_covers)
             if self._peers_changed_recently() or is_due:
                 await self._fetch_match_indexes()
             if is_due:
@@ -516,7 +510,7 @@ class Witness:
     async def _fetch_match_indexes(self) -> None:
         with suppress(DqliteError):  # without a response, only the size limits apply
             # Before the first match indexes arrive, there is no problem to report.
-            covers = self._covers if self.retention.has_match_indexes else True
+            covers = self.covers_servers if self.retention.has_match_indexes else True
             coverage = (
                 COVERAGE_UNKNOWN if covers is None else b"" if covers else COVERAGE_INCOMPLETE
             )
@@ -542,7 +536,7 @@ class Witness:
 
     def _log_coverage(self) -> None:
         """Log a warning when this witness may no longer cover a server, and log the recovery."""
-        self._covers = covers = self.retention.covers_servers(self.log_start)
+        self.covers_servers = covers = self.retention.covers_servers(self.log_start)
         if not self.retention.has_match_indexes or covers is self._logged_covers:
             return
         self._logged_covers = covers

@@ -156,7 +156,9 @@ class Database:
         )
         self._vfs.refuse_foreign_files(path)
         self._connections: OpenConnections | None = None
-        self._replaying, self._is_dormant, self._closed = True, False, False
+        self._replaying, self._closed = True, False
+        # Whether the connections are closed until ``ensure_connections`` runs. Any thread reads it.
+        self.is_dormant = False
         # Read from the first page whenever the connections are opened.
         self._enforces_foreign_keys = False
         self._transaction_start: WalPosition | None = None  # of the open interactive transaction
@@ -214,18 +216,13 @@ class Database:
         self.checksums.invalidate(self._wal.page_numbers)
         self._replaying = False
         self._reader_count = readers
-        self._is_dormant = True
-
-    @property
-    def is_dormant(self) -> bool:
-        """Whether the connections are closed until ``ensure_connections`` runs. Thread-safe."""
-        return self._is_dormant
+        self.is_dormant = True
 
     def ensure_connections(self) -> None:
         """Open the connections if the database is dormant. Raises CorruptFile or DiskFailed."""
-        if self._is_dormant:
+        if self.is_dormant:
             self._open_connections()
-            self._is_dormant = False
+            self.is_dormant = False
 
     def close_idle_connections(self) -> None:
         """Close all connections until they are needed again. Does nothing if one is in use."""
@@ -237,7 +234,7 @@ class Database:
                 opened.readers.paused = False
                 return
             self._connections = None
-            self._is_dormant = True
+            self.is_dormant = True
 
     def close(self) -> None:
         """Close the database without a checkpoint; changes not in the file are in the Raft log.
@@ -454,7 +451,7 @@ class Database:
 
     def _prepare_write(self) -> tuple[BatchRunner, WalPosition]:
         """Prepare the WAL for a new transaction, and return its runner and start position."""
-        if self._is_dormant:
+        if self.is_dormant:
             self.ensure_connections()
         opened, position = self._connections or self._require_connections(), self._position
         if self._transaction_start is not None:
@@ -669,7 +666,7 @@ class Database:
             )
         self._position = committed
         if was_open:
-            self._is_dormant = True  # it stays dormant if the connections cannot be opened
+            self.is_dormant = True  # it stays dormant if the connections cannot be opened
             self.ensure_connections()
         return committed
 

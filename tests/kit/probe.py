@@ -132,7 +132,7 @@ class Probe:
     @property
     def snapshots_received(self) -> int:
         """The number of snapshots received completely."""
-        return self.parts.snapshot_receiver.received_count
+        return self.parts.counters.snapshots_received.total()
 
     def want_snapshot(self) -> None:
         """Request a snapshot, as the Raft core does for a member that is too far behind."""

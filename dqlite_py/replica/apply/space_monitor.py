@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 import msgpack
@@ -27,25 +28,19 @@ SPACE_POLL_INTERVAL_S: Final = 1.0
 MAX_REPORT_AGE_S: Final = 5.0  # an older report is ignored and limits no write
 
 
+@dataclass(eq=False, repr=False)
 class SpaceMonitor:
     """Keeps a ``SpaceLedger`` supplied with reports. Event loop only."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        raft: RawNode,
-        transport: PeerTransport,
-        ledger: SpaceLedger,
-        measure: Callable[[], SpaceReport],
-        checkpointer: Checkpointer,
-    ) -> None:
-        """``measure`` returns this member's free-space report."""
-        self._env = env
-        self._raft = raft
-        self._transport = transport
-        self._ledger = ledger
-        self._measure = measure
-        self._checkpointer = checkpointer
+    _env: ReplicaEnv
+    _raft: RawNode
+    _transport: PeerTransport
+    _ledger: SpaceLedger
+    # Returns this member's free-space report.
+    _measure: Callable[[], SpaceReport]
+    _checkpointer: Checkpointer
+
+    def __post_init__(self) -> None:
         # Each with the time of its measurement.
         self._reports: dict[int, tuple[float, SpaceReport]] = {}
         self._polling: set[int] = set()
@@ -100,12 +95,9 @@ class SpaceMonitor:
 
     def _peers(self) -> set[int]:
         """Return the connected members whose version reports free space."""
-        introductions = self._transport.peer_infos()
+        transport, version = self._transport, FeatureVersion.FREE_SPACE
         return {
-            member_id
-            for member_id in self._transport.connected_peers()
-            if member_id in introductions
-            and introductions[member_id].protocol_version >= FeatureVersion.FREE_SPACE
+            peer for peer in transport.connected_peers() if transport.peer_supports(peer, version)
         }
 
     def _poll(self, member_ids: set[int]) -> None:

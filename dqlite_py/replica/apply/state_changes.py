@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -29,26 +29,20 @@ from dqlite_py.replica.write.leadership import Leadership
 MAX_ARCHIVER_RETENTION_BYTES: Final = 256 << 20  # of log retained for the log archiver
 
 
+@dataclass(eq=False, repr=False)
 class StateChanges:
     """Applies catalog and membership changes, ends the start-up replay, and trims the log."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        raft: RawNode,
-        databases: DatabaseSet,
-        storage: RaftStorage,
-        datadir: DataDir,
-        replay_target: int,
-    ) -> None:
-        """No SQL runs until ``replay_target`` is applied (invariant "replay before SQL")."""
-        self._env = env
-        self._raft = raft
-        self._databases = databases
-        self._storage = storage
-        self._datadir = datadir
-        self._replay_target = replay_target
-        self._manifest_index = env.history.latest.index
+    _env: ReplicaEnv
+    _raft: RawNode
+    _databases: DatabaseSet
+    _storage: RaftStorage
+    _datadir: DataDir
+    # No SQL runs until this index is applied (invariant "replay before SQL").
+    _replay_target: int
+
+    def __post_init__(self) -> None:
+        self._manifest_index = self._env.history.latest.index
         self.has_replayed = False  # whether all entries that were committed at start-up are applied
         self._open_for_sql = asyncio.Event()
         self.trim_count = 0

@@ -130,27 +130,20 @@ class FetchedDatabaseFile:
     checksums: StreamingChecksums
 
 
+@dataclass(eq=False, repr=False)
 class FileRepairer:
     """Replaces damaged database files by copies from other members. Event loop only."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        databases: DatabaseSet,
-        applier: EntryApplier,
-        checkpointer: Checkpointer,
-        membership: MembershipChanger,
-        driver: RaftDriver,
-        transport: PeerTransport,
-    ) -> None:
-        self._env = env
-        self._databases = databases
-        self._applier = applier
-        self._checkpointer = checkpointer
-        self._membership = membership
-        self._driver = driver
-        self._transport = transport
-        self._directory = f"{env.directory}/{REPAIR_DIRECTORY}"
+    _env: ReplicaEnv
+    _databases: DatabaseSet
+    _applier: EntryApplier
+    _checkpointer: Checkpointer
+    _membership: MembershipChanger
+    _driver: RaftDriver
+    _transport: PeerTransport
+
+    def __post_init__(self) -> None:
+        self._directory = f"{self._env.directory}/{REPAIR_DIRECTORY}"
         self._repaired_s: dict[int, float] = {}  # the time of the last repair, by creation index
         self._transfer_lock = asyncio.Lock()
 

@@ -7,6 +7,7 @@ also computes the missing checksums of files that an older release wrote.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 
 from dqlite_py.errors import (
     CorruptFile,
@@ -40,20 +41,14 @@ def find_btree_damage(session: SqlConnection) -> str:
     return str(message) if str(message).startswith(STRUCTURAL_PROBLEM_PREFIX) else ""
 
 
+@dataclass(eq=False, repr=False)
 class PageScrubber:
     """Verifies the database files in the background, at a limited rate. Event loop only."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        databases: DatabaseSet,
-        changes: StateChanges,
-        checkpointer: Checkpointer,
-    ) -> None:
-        self._env = env
-        self._databases = databases
-        self._changes = changes
-        self._checkpointer = checkpointer
+    _env: ReplicaEnv
+    _databases: DatabaseSet
+    _changes: StateChanges
+    _checkpointer: Checkpointer
 
     async def run(self) -> None:
         """Scrub all databases periodically, until cancelled."""

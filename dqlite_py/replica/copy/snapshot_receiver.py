@@ -76,7 +76,6 @@ class SnapshotReceiver:
         self._lock = asyncio.Lock()
         # While a snapshot is being installed, its files must not be changed.
         self.is_installing = False
-        self.received_count = 0
 
     async def serve_begin(self, payload: bytes) -> bytes:
         """Start or resume a transfer, and return the file number and offset to continue at."""
@@ -293,33 +292,23 @@ class SnapshotReceiver:
         assert self.accepts(message)
         incoming, self._incoming = self._incoming, None
         assert incoming is not None
-        self.received_count += 1
         self._env.counters.snapshots_received[message.from_] += 1
         self._env.counters.snapshot_save_s.observe(incoming.duration_s)
         self._env.counters.snapshot_receive_s[message.from_].observe(incoming.duration_s)
         return incoming
 
 
+@dataclass(eq=False, repr=False)
 class SnapshotInstaller:
     """Replaces the databases, the log and the configuration by a received snapshot."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        receiver: SnapshotReceiver,
-        databases: DatabaseSet,
-        checkpointer: Checkpointer,
-        applier: EntryApplier,
-        changes: StateChanges,
-        leadership: Leadership,
-    ) -> None:
-        self._env = env
-        self._receiver = receiver
-        self._databases = databases
-        self._checkpointer = checkpointer
-        self._applier = applier
-        self._changes = changes
-        self._leadership = leadership
+    _env: ReplicaEnv
+    _receiver: SnapshotReceiver
+    _databases: DatabaseSet
+    _checkpointer: Checkpointer
+    _applier: EntryApplier
+    _changes: StateChanges
+    _leadership: Leadership
 
     async def install(self, message: Message) -> None:
         """Install the snapshot that ``message`` refers to. The result is durable on return.

@@ -43,11 +43,11 @@ from dqlite_py.replica.copy.snapshot_format import (
 )
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.env import ReplicaEnv
-from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS, require_temporary_space
+from dqlite_py.replica.core.free_space import require_temporary_space
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.storage.database_set import DatabaseSet
-from dqlite_py.replica.storage.file_copy import copy_database_file
+from dqlite_py.replica.storage.file_copy import copy_database_file, copy_error_from
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.storage.partial_transactions import (
     PARTS_FILE_SUFFIX,
@@ -71,29 +71,23 @@ class _Stage:
     is_corrupt: bool = False  # a receiver found a wrong SHA-256, so a new stage is needed
 
 
+@dataclass(eq=False, repr=False)
 class SnapshotSender:
     """Stages snapshots and streams them to other members. Event loop only."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        databases: DatabaseSet,
-        checkpointer: Checkpointer,
-        driver: RaftDriver,
-        transport: PeerTransport,
-        membership: MembershipChanger,
-    ) -> None:
-        self._env = env
-        self._databases = databases
-        self._checkpointer = checkpointer
-        self._directory = f"{env.directory}/{STAGING_DIRECTORY}"
-        self._storage = driver.storage
-        self._driver = driver
-        self._transport = transport
-        self._membership = membership
-        self._retention = CatchUpRetention(driver.raft, transport, env.clock)
+    _env: ReplicaEnv
+    _databases: DatabaseSet
+    _checkpointer: Checkpointer
+    _driver: RaftDriver
+    _transport: PeerTransport
+    _membership: MembershipChanger
+
+    def __post_init__(self) -> None:
+        self._directory = f"{self._env.directory}/{STAGING_DIRECTORY}"
+        self._storage = self._driver.storage
+        self._retention = CatchUpRetention(self._driver.raft, self._transport, self._env.clock)
         self._stage: _Stage | None = None
-        self._wanted = checkpointer.snapshot_wanted
+        self._wanted = self._checkpointer.snapshot_wanted
         self._streaming: set[int] = set()
         self._full_until_s: dict[int, float] = {}  # the backoff of members with a full disk
         self.sent_count = 0
@@ -208,8 +202,8 @@ class SnapshotSender:
         header = SnapshotHeader(index, term, version.conf_state, catalog, tuple(copies))
         self._stage = _Stage(header, directory, self._env.clock.now_s())
 
-    async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile] | None:
-        """Copy all databases of a catalog into ``directory``; return None if the disk is full."""
+    async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile]:
+        """Copy all databases of a catalog into ``directory``. Raises CopyRefused or DiskFailed."""
         # No checkpoint runs while the lock is held, so the files do not change.
         present = self._databases.listed_in(wanted)
         try:
@@ -217,9 +211,7 @@ class SnapshotSender:
             begun = [hosted for hosted in present if hosted.partial_indexes_at_base]
             copies += [await self._copy_parts(hosted, directory) for hosted in begun]
         except OSError as error:
-            if error.errno not in NO_SPACE_ERRNOS:  # pragma: no cover - disk error
-                raise DiskFailed(path=directory, detail=str(error)) from error
-            return None
+            raise copy_error_from(directory, error) from error
         return copies
 
     def _prepare(self, directory: str) -> None:
@@ -317,11 +309,7 @@ class SnapshotSender:
         timeout_s = self._env.limits.snapshot_call_timeout_s
         header = stage.header
         call = self._transport.call
-        introduction = self._transport.peer_infos().get(to)
-        with_metadata = (
-            introduction is not None
-            and introduction.protocol_version >= FeatureVersion.SNAPSHOT_METADATA
-        )
+        with_metadata = self._transport.peer_supports(to, FeatureVersion.SNAPSHOT_METADATA)
         begin = encode_header(header, with_metadata=with_metadata)
         response = await call(to, "snapshot.begin", begin, timeout_s)
         file_number, offset = decode_int_pair(response)

@@ -84,6 +84,10 @@ class Catalog:
         """Return the member with this id, or None."""
         return next((m for m in self.members if m.id == member_id), None)
 
+    def voting_server_ids(self) -> list[int]:
+        """Return the ids of the members that are neither learners nor witnesses."""
+        return [m.id for m in self.members if not (m.is_learner or m.is_witness)]
+
     def with_member(self, member: Member) -> Catalog:
         """Return a catalog in which ``member`` is added or replaced."""
         others = [m for m in self.members if m.id != member.id]

@@ -210,15 +210,10 @@ class MembershipChanger:
 
     def _begin_transfer(self, is_available: Callable[[int], bool]) -> None:
         """Start a leadership transfer to the available server with the longest log."""
-        candidates = [
-            m.id
-            for m in self._catalog().members
-            if not m.is_learner
-            and not m.is_witness
-            and m.id != self._env.member_id
-            and is_available(m.id)
-            and m.id in self._raft.progress
+        others = [
+            each for each in self._catalog().voting_server_ids() if each != self._env.member_id
         ]
+        candidates = [each for each in others if is_available(each) and each in self._raft.progress]
         if not candidates:  # pragma: no cover - no reachable voter
             raise UnhealthyCluster
         self._raft.transfer_leader(
@@ -295,8 +290,7 @@ class MembershipChanger:
         raft, limits, clock = self._raft, self._env.limits, self._env.clock
         if raft.role is not Role.LEADER:  # pragma: no cover - leadership change race
             raise NotLeader
-        members = self._catalog().members
-        voters = [m.id for m in members if not (m.is_learner or m.is_witness)]
+        voters = self._catalog().voting_server_ids()
         if target_id == 0:
             others = [v for v in voters if v != self._env.member_id and v in raft.progress]
             if not others:

@@ -53,9 +53,8 @@ class AddressLookup:
     async def _query_peers(self) -> None:
         """Request and dial the addresses known to each connected peer that supports the call."""
         transport = self._transport
-        introductions = transport.peer_infos()
-        for member_id in sorted(transport.connected_peers() & introductions.keys()):
-            if introductions[member_id].protocol_version < FeatureVersion.PEER_INFO:
+        for member_id in sorted(transport.connected_peers()):
+            if not transport.peer_supports(member_id, FeatureVersion.PEER_INFO):
                 continue
             try:
                 response = await transport.call(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from dqlite_py.peers.contract import PeerCallResult
@@ -49,28 +50,24 @@ class SnapshotReceiverPort(Protocol):
         """Return whether a snapshot message may be passed to the Raft core."""
 
 
+@dataclass(eq=False, repr=False)
 class PeerEventHandler:
     """Dispatches the peer transport's messages, calls and events to the replica's components.
 
     It implements ``peers.contract.PeerHandler``.
     """
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        driver: RaftDriver,
-        unreachable_peers: UnreachablePeers,
-        extra_peer_urls: Mapping[str, Sequence[str]],
-    ) -> None:
-        """``extra_peer_urls`` has URLs to dial in addition to the listed ones, by member name."""
-        self._env = env
-        self._raft = driver.raft
-        self._driver = driver
-        self._unreachable_peers = unreachable_peers
-        self._extra_peer_urls = extra_peer_urls
+    _env: ReplicaEnv
+    _driver: RaftDriver
+    _unreachable_peers: UnreachablePeers
+    # URLs to dial in addition to the listed ones, by member name.
+    _extra_peer_urls: Mapping[str, Sequence[str]]
+
+    def __post_init__(self) -> None:
+        self._raft = self._driver.raft
         self._members: dict[int, tuple[str, ...]] = {}
         # Called after a burst of messages has been delivered.
-        self.on_input_drained = driver.process_outputs
+        self.on_input_drained = self._driver.process_outputs
         self._rejections = RejectionLogLimiter()
 
     def connect(

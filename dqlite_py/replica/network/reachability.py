@@ -130,24 +130,19 @@ class NotReadyReason:
     remedy: str
 
 
+@dataclass(eq=False, repr=False)
 class PeerView:
     """This member's view of its peers' protocol versions and reachability. Event loop only."""
 
-    def __init__(
-        self,
-        env: ReplicaEnv,
-        raft: RawNode,
-        transport: PeerTransport,
-        unreachable_peers: UnreachablePeers,
-        own_versions: VersionRange,
-    ) -> None:
-        """``own_versions`` is the range of peer protocol versions that this member supports."""
-        self._env = env
-        self.member_id = env.member_id
-        self.raft = raft
-        self.transport = transport
-        self._unreachable_peers = unreachable_peers
-        self._own_versions = own_versions
+    _env: ReplicaEnv
+    raft: RawNode
+    transport: PeerTransport
+    _unreachable_peers: UnreachablePeers
+    # The range of peer protocol versions that this member supports.
+    _own_versions: VersionRange
+
+    def __post_init__(self) -> None:
+        self.member_id = self._env.member_id
 
     @property
     def catalog(self) -> Catalog:

@@ -259,7 +259,9 @@ class ReadScheduler:
             largest = max(self._users.values(), key=attrgetter("waiting"))
             if largest.waiting <= user.waiting + 1:
                 largest = user
-            longest = max(largest.queued(), key=_queue_length, default=read.connection)
+            longest = max(
+                largest.queued(), key=lambda each: len(each.waiting), default=read.connection
+            )
             if largest is user and len(longest.waiting) <= len(read.connection.waiting) + 1:
                 raise TooManyRequests
             self._refuse_last(longest, TooManyRequests())
@@ -326,10 +328,6 @@ class ReadScheduler:
                 read.done.set_exception(error)
         else:
             running.add_done_callback(ended)
-
-
-def _queue_length(connection: _ConnectionQueue) -> int:
-    return len(connection.waiting)
 
 
 def _forward_result(result: asyncio.Future[Any], done: asyncio.Future[Any]) -> None:
