@@ -163,7 +163,7 @@ class Replica:
     def is_learner(self) -> bool:
         """Whether this member is a learner."""
         catalog = self._components.catalog_history.latest.catalog
-        # cached, because a follower checks this for every request.
+        # Cached, because a follower checks this for every request.
         if catalog is not self._learner_cache[0]:
             member = catalog.member(self.member_id)
             self._learner_cache = catalog, member is None or member.is_learner

@@ -175,9 +175,7 @@ class WitnessRetention:
         return True if self.has_match_indexes and (self.min_match_index() or not start) else None
 
     def trim_index(self, last: int) -> int:
-        """Return the index up to which to trim: entries that all servers have, or beyond the
-        limits.
-        """
+        """Return the index to trim up to: all servers have the entries, or the log is too long."""
         limits, too_old = self._limits, last - self._limits.max_entries
         while (
             self._size_samples

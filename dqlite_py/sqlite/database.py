@@ -200,8 +200,7 @@ class Database:
 
     # --- opening and closing ----------------------------------------------------------------------
     def open_sql(self, readers: int) -> None:
-        """End the replay and open the writer, ``readers`` pooled readers and the event loop's
-        reader.
+        """End the replay, and open the writer, ``readers`` pooled readers and the inline reader.
 
         Raises CorruptFile or DiskFailed if SQLite cannot read the database.
         """

@@ -79,8 +79,7 @@ class EntryApplier:
         self._checkpointer = checkpointer
 
     def apply_own_proposals(self, term: int, index: int) -> bool:
-        """Apply this leader's own batches up to the commit ``index``; return whether there were
-        any.
+        """Apply this leader's own batches up to the commit ``index``; return whether it had any.
 
         This is the fast path of a write. The pages are already in the virtual WAL, so clients get
         their results before the Raft core delivers the committed entries. It stops at any other

@@ -78,9 +78,7 @@ class Checkpointer:
         self.completed_count = 0
 
     def request_if_due(self) -> None:
-        """Request a checkpoint if the WALs or the log have grown enough, and enforce the hard
-        limit.
-        """
+        """Request a checkpoint if the WALs or the log have grown enough; enforce the hard limit."""
         limits = self._limits
         wal_bytes = self._databases.wal_bytes
         if self._held_bytes:  # the next write frees these pages, so do not discount newer ones

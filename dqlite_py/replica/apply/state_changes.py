@@ -187,8 +187,7 @@ class StateChanges:
 
     # --- trimming the log -------------------------------------------------------------------------
     async def trim_log(self, base: int) -> None:
-        """Trim the log up to ``base``, except for entries that followers or the archiver still
-        need.
+        """Trim the log up to ``base``, except for entries that followers or the archiver need.
 
         ``base`` must be durable for every database. The manifest is written first (invariant
         "manifest before trim"). The caller holds the checkpointer's lock, which excludes other

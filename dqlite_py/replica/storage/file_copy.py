@@ -1,4 +1,4 @@
-"""Helpers for writing large files without delaying the log's fsync."""
+"""Copying and writing of large files without delaying the log's fsync."""
 
 from __future__ import annotations
 

@@ -200,8 +200,7 @@ class HostedDatabase:
     def verify_log_prefix(
         self, index: int, entry: FramesEntry, entry_term: int, previous: int
     ) -> None:
-        """Verify that ``entry`` was produced in ``entry_term``, on top of the write at
-        ``previous``.
+        """Verify that ``entry`` was made in ``entry_term``, on top of the write at ``previous``.
 
         Raises InvariantBroken otherwise, because page images on another prefix would corrupt the
         file.
@@ -449,8 +448,7 @@ class HostedDatabase:
             self._batch_waiters = keep
 
     async def read(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run ``query`` in a read transaction on a reader thread, and retry it if it is
-        interrupted.
+        """Run ``query`` in a read transaction on a reader thread; retry it if it is interrupted.
 
         Raises ReadInterrupted if the database is closed, or ReadOvertaken after too many
         interruptions.

@@ -205,9 +205,7 @@ class Leadership:
             listener.leadership_started(self.term)
 
     def next_leadership_change(self) -> asyncio.Future[None]:
-        """Return a shared future that completes at the next change of leader, term or serving
-        state.
-        """
+        """Return a shared future for the next change of leader, term or serving state."""
         if self._next_change is None:
             self._next_change = asyncio.get_running_loop().create_future()
         return self._next_change

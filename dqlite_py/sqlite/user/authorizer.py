@@ -258,9 +258,7 @@ class Authorizer:
 
     @classmethod
     def for_connection(cls, connection: apsw.Connection) -> Authorizer:
-        """Return the authorizer of ``connection``, installing it and the SQL functions on first
-        use.
-        """
+        """Return a connection's authorizer; install it and the SQL functions on first use."""
         authorizer = connection.authorizer
         if not isinstance(authorizer, Authorizer):
             authorizer = cls(connection)

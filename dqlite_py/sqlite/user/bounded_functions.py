@@ -104,9 +104,7 @@ class BoundedFunctions:
         return self._call_builtin("unhex", _SET_PRODUCT, digits, ignored)
 
     def _distinct_characters(self, characters: str) -> set[str]:
-        """Return the distinct characters of a text, working in chunks so that other threads can
-        run.
-        """
+        """Return the distinct characters of a text. Works in chunks, to let other threads run."""
         members: set[str] = set()
         for start in range(0, len(characters), _CHUNK_CHARACTERS):
             self._check_stopped()

@@ -106,9 +106,7 @@ class LoggedTable:
             self.columns.insert(0, key)
 
     def logged_row(self, rowid: int, values: Row) -> Row:
-        """Return the values to record for a row: no generated columns, and the rowid if it is the
-        key.
-        """
+        """Return the values to record: no generated columns, and the rowid if it is the key."""
         if self.pick_values is not None:
             values = self.pick_values(values)
         return values if self.has_key else (rowid, *values)
