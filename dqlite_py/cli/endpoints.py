@@ -35,6 +35,8 @@ URL_WITHOUT_PORT: Final = re.compile(r"https?://([^:/@\[\]]+|\[[^\]]+\])")
 UNIX_TLS_HOSTNAME = "localhost"
 MAX_RESPONSE_BYTES = 2**31 - 1
 PROBE_TIMEOUT_S: Final = 3.0
+PING_AFTER_S: Final = 30.0
+PING_TIMEOUT_S: Final = 60.0  # the default of grpcio
 
 
 class CallRefused(click.ClickException):
@@ -89,7 +91,7 @@ class ServerTarget:
         options: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),
             ("grpc.enable_http_proxy", 0),  # ignore proxy variables, as etcdctl does
-            ("grpc.keepalive_time_ms", 30_000),  # the only timeout that a stream has
+            ("grpc.keepalive_time_ms", int(1000 * PING_AFTER_S)),  # a stream has no other timeout
             ("grpc.min_reconnect_backoff_ms", int(1000 * PROBE_TIMEOUT_S)),  # the connect timeout
         ]
         if self.tls is None:
@@ -113,22 +115,29 @@ class ServerTarget:
         return grpc.secure_channel(name, credentials, options=options)
 
     def driver_transport(self) -> Transport:
-        """Return a transport for the SQL driver. Raises CallRefused if a TLS file is unusable."""
-        from dqlite_py.client.grpc_transport import (
-            GrpcTransport,  # most commands do not need the driver
-        )
+        """Return a transport for the SQL driver. Raises CallRefused if a TLS file is unusable.
+
+        It matches host names and waits as grpcio does, so that all commands reach the same servers.
+        """
+        # Imported lazily: most commands do not need the driver.
+        from dqlite_py.client.grpc_transport import GrpcTransport, TransportTimeouts
         from dqlite_py.client.sockets import blocking_dialer
 
         context = None
         if self.tls is not None:
             verify = not self.tls.insecure_skip_verify
             try:
-                context = client_context(self.tls.files(), verify_server=verify, alpn=["h2"])
+                context = client_context(
+                    self.tls.files(), verify_server=verify, alpn=["h2"], match_common_name=True
+                )
             except DqliteError as error:
                 raise CallRefused(str(error)) from None
         dial = blocking_dialer(context, is_unix=self.is_unix)
+        timeouts = TransportTimeouts(PROBE_TIMEOUT_S, PROBE_TIMEOUT_S, PING_AFTER_S, PING_TIMEOUT_S)
         # ``diagnosis`` explains failures in terms of flags instead of the driver's settings.
-        return GrpcTransport(self.address, dial, secure=context is not None, diagnose=False)
+        return GrpcTransport(
+            self.address, dial, secure=context is not None, diagnose=False, timeouts=timeouts
+        )
 
     def _fetch_certificate(self, context: ssl.SSLContext, files: TlsFiles) -> tuple[bytes, str]:
         """Return the server's certificate in PEM, and a host name for which it is valid."""

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from google.protobuf.message import Message
@@ -32,11 +32,7 @@ from dqlite_py.http.grpc.client import (
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.h2 import frames
 
-CONNECT_TIMEOUT_S = 2.0
 PROBE_TIMEOUT_S = 1.0  # for probing a server that has closed the connection
-# A server that is frozen or partitioned does not acknowledge a ping; the call then fails over.
-# Servers reject pings that come more often than every five seconds.
-PING_AFTER_S, PING_TIMEOUT_S = 10.0, 3.0
 PING_TIMEOUT_MESSAGE = "the server gives no sign of life"
 DISCONNECT_ERRORS = (
     ssl.SSLEOFError,
@@ -60,6 +56,20 @@ PEER_REJECTION_PREFIX = b"\x92\xa8rejected"
 # TLS errors of a server that is stopping or overloaded. All others indicate wrong settings.
 TRANSIENT_TLS_REASONS = {"APPLICATION_DATA_AFTER_CLOSE_NOTIFY", "TLSV1_ALERT_INTERNAL_ERROR"}
 TLS_RECORD_TYPES = {b"\x15", b"\x16"}  # an alert, a handshake
+
+
+class TransportTimeouts(NamedTuple):
+    """How long a transport waits for a server before the call fails over."""
+
+    connect_s: float = 2.0  # until the server's SETTINGS frame arrives
+    min_settings_wait_s: float = 0.001  # even if name resolution has used up ``connect_s``
+    # A server that is frozen or partitioned does not acknowledge a ping. Servers reject pings that
+    # come more often than every five seconds.
+    ping_after_s: float = 10.0
+    ping_s: float = 3.0
+
+
+DRIVER_TIMEOUTS = TransportTimeouts()
 
 
 class GrpcClientCall:
@@ -190,7 +200,8 @@ class GrpcClientCall:
 
     async def _read_more(self, deadline_s: float | None) -> None:
         """Read and process the next bytes. Fail if the server stays silent even after a ping."""
-        for wait_s in (PING_AFTER_S, PING_TIMEOUT_S):
+        timeouts = self._transport.timeouts
+        for wait_s in (timeouts.ping_after_s, timeouts.ping_s):
             left_s = wait_s
             if deadline_s is not None:
                 left_s = min(wait_s, deadline_s - time.monotonic())
@@ -230,8 +241,17 @@ class GrpcClientCall:
 class GrpcTransport:
     """A blocking transport to one server, with a pool of one connection per concurrent call."""
 
-    def __init__(self, address: str, dial: Dialer, *, secure: bool, diagnose: bool = True) -> None:
+    def __init__(
+        self,
+        address: str,
+        dial: Dialer,
+        *,
+        secure: bool,
+        diagnose: bool = True,
+        timeouts: TransportTimeouts = DRIVER_TIMEOUTS,
+    ) -> None:
         """Without ``diagnose``, every failure to connect counts as temporary and is not probed."""
+        self.timeouts = timeouts
         self._diagnoses = diagnose
         self._address = address
         self._dial = dial
@@ -277,11 +297,11 @@ class GrpcTransport:
         try:
             sock.write(data)
             try:
-                received = await sock.read(PING_AFTER_S)
+                received = await sock.read(self.timeouts.ping_after_s)
             except TimeoutError:
                 exchange.ping()
                 sock.write(exchange.data_to_send())
-                received = await sock.read(PING_TIMEOUT_S)
+                received = await sock.read(self.timeouts.ping_s)
             reply = exchange.decode_repeated_response(received)
             if reply is None:
                 return await self._finish_repeated(method, sock, exchange, received)
@@ -393,13 +413,14 @@ class GrpcTransport:
         The kernel accepts connections even for a frozen process, so only that frame shows that a
         call can safely be sent.
         """
-        until_s = time.monotonic() + CONNECT_TIMEOUT_S
+        until_s = time.monotonic() + self.timeouts.connect_s
         sock, exchange = None, GrpcClientConnection(self._address, secure=self._secure)
         try:
-            sock = await self._dial(self._address, CONNECT_TIMEOUT_S)
+            sock = await self._dial(self._address, self.timeouts.connect_s)
             sock.write(exchange.data_to_send())
             while exchange.is_reusable and not exchange.has_server_settings:
-                exchange.feed(await sock.read(max(until_s - time.monotonic(), 0.001)))
+                wait_s = max(until_s - time.monotonic(), self.timeouts.min_settings_wait_s)
+                exchange.feed(await sock.read(wait_s))
             if not exchange.is_reusable:
                 raise ConnectionError(exchange.close_reason)
         except BaseException as error:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import socket
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from dqlite_py.cli.endpoints import ServerTarget
 from dqlite_py.cli.main import main
+from dqlite_py.client.transport import READ_RPC, CallFailed, run_blocking
+from dqlite_py.http.h2 import frames
+from dqlite_py.pb import sql_pb2
 from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster
@@ -84,3 +91,36 @@ def test_the_shell_names_what_is_wrong_with_tls(
     printed = capsys.readouterr()
     assert not printed.out
     assert hint in printed.err.splitlines()[-1]
+
+
+def test_the_shell_accepts_a_host_that_is_only_the_common_name(tmp_path: Path, capsys) -> None:
+    ca = Authority(tmp_path)
+    pair, port = ca.issue("localhost", hosts=()), next(free_ports())
+    with Cluster(size=1) as cluster:
+        (server,) = cluster.members
+        server.command = [
+            f"{part},https://127.0.0.1:{port}" if part.startswith("--listen-client") else part
+            for part in server.command
+        ]
+        server.command += [f"--cert-file={pair.certificate}", f"--key-file={pair.key}"]
+        server.start()
+        flags = {"all": [f"--endpoints=https://localhost:{port}", f"--cacert={ca.path}"]}
+        assert select(flags, "all") == 0
+    assert capsys.readouterr().out.split() == ["42"]
+
+
+def test_the_shell_waits_for_a_slow_server_longer_than_the_driver() -> None:
+    def greet_late() -> None:
+        with listener.accept()[0] as connection:
+            time.sleep(2.2)
+            connection.sendall(frames.encode_settings([]))
+            while connection.recv(1 << 16):
+                pass
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
+        thread.submit(greet_late)
+        transport = ServerTarget(f"127.0.0.1:{listener.getsockname()[1]}").driver_transport()
+        with pytest.raises(CallFailed) as caught:
+            run_blocking(transport.call_unary(READ_RPC, sql_pb2.ExecuteRequest(), (), 2.5))
+    assert caught.value.code == "DEADLINE_EXCEEDED"  # the connection was established
+    assert transport.timeouts.ping_after_s + transport.timeouts.ping_s >= 50

@@ -461,12 +461,14 @@ def client_context(
     verify_server: bool = True,
     alpn: Sequence[str] = (),
     allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS,
+    match_common_name: bool = False,
 ) -> ReloadingTlsContext:
     """Return the reloading TLS context of a client, which presents ``files.certificate`` if given.
 
     The server's certificate must be verified by ``files.ca_bundle`` or else the system's CAs, match
     the dialed host, and have an ``allowed`` subject. Without ``verify_server``, any certificate is
-    accepted. Raises StartRefused naming an unusable file.
+    accepted. With ``match_common_name``, a certificate that lists no DNS names may name the host in
+    its common name. Raises StartRefused naming an unusable file.
     """
     revocations = _revocations(files.revocation_lists) if verify_server else None
 
@@ -475,7 +477,7 @@ def client_context(
         context.allowed = allowed if verify_server else ALLOW_ALL_SUBJECTS
         context.revocations = revocations
         policy.apply(context)
-        context.hostname_checks_common_name = False
+        context.hostname_checks_common_name = match_common_name
         if files.certificate:
             load_key_pair(context, files.certificate, files.key)
         if alpn:
