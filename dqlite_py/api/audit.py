@@ -22,6 +22,8 @@ Handler = Callable[..., Awaitable[Any]]
 
 # The client name logged for calls from the program that embeds this member.
 EMBEDDED_CLIENT: Final = "embedded"
+# Operators filter on ``reason``, so its values stay the same when a class is renamed.
+_REASON_BY_TYPE_NAME: Final = {"GrpcError": "Refused", "BodyReadError": "BodyUnusable"}
 
 
 class AuditEvent(NamedTuple):
@@ -244,7 +246,8 @@ def _reason(error: BaseException) -> str:
 
     The error's text is never logged, because it may quote a request.
     """
-    return type(_cause(error)).__name__
+    name = type(_cause(error)).__name__
+    return _REASON_BY_TYPE_NAME.get(name, name)
 
 
 def audit_event_for(route: Route) -> AuditEvent | None:

@@ -268,6 +268,21 @@ def test_changes_and_denials_over_http_are_audited(site: Site) -> None:
     assert STORED.encode() not in site.server.log()
 
 
+def test_the_audit_reasons_of_an_unusable_upload_are_stable() -> None:
+    with Cluster(size=1, options=Options(extra=FLAGS)) as cluster:
+        (server,) = cluster.start().members
+        endpoint = server.address.client
+        ask(endpoint, "/db/execute?database=unusable&create", ["CREATE TABLE t(a)"])
+        ask(endpoint, "/boot?database=unusable", b"SELECT 1;")
+        with closing(http.client.HTTPConnection(endpoint, timeout=30)) as connection:
+            chunked = {"transfer-encoding": "chunked"}
+            connection.request("POST", "/boot?database=unusable", b"no chunk\r\n", chunked)
+            connection.getresponse().read()
+        eventually(lambda: len(audit_lines(server, "database.load")) == 2, "two audit lines")
+        reasons = [line["reason"] for line in audit_lines(server, "database.load")]
+    assert reasons == ["Refused", "BodyUnusable"]
+
+
 def test_a_restore_and_the_cluster_token_are_audited(open_server: ServerProcess) -> None:
     endpoint = open_server.address.client
     ask(endpoint, "/db/execute?database=copy&create", ["CREATE TABLE t(a)"])
