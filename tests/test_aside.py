@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from dqlite_py.loop.executor import BoundedExecutor
+from dqlite_py.loop.executor import BoundedExecutor, run_in_daemon_thread
 
 
 class Slow:
@@ -52,5 +52,13 @@ def test_an_exception_propagates_and_frees_the_slot() -> None:
         for _ in range(2):
             with pytest.raises(ValueError):
                 await aside.run(fail)
+
+    asyncio.run(scene())
+
+
+def test_stop_iteration_in_a_daemon_thread_completes_its_future() -> None:
+    async def scene() -> None:
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            await asyncio.wait_for(run_in_daemon_thread(iter(()).__next__, "empty"), 10)
 
     asyncio.run(scene())

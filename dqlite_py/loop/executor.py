@@ -61,6 +61,8 @@ def run_in_daemon_thread(work: Callable[[], T], name: str) -> asyncio.Future[T]:
     def run() -> None:
         try:
             complete = partial(future.set_result, work())
+        except StopIteration as error:  # a future rejects it, and would then never complete
+            complete = partial(future.set_exception, RuntimeError(f"work raised {error!r}"))
         except Exception as error:
             complete = partial(future.set_exception, error)
         with suppress(RuntimeError):  # the loop has closed, so the result is not needed
