@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from dqlite_py.backup import segments, storage
@@ -42,27 +43,21 @@ class _ArchiveListing(NamedTuple):
     is_forked: bool
 
 
+@dataclass(eq=False)
 class LogArchiver:
     """Keeps one destination's archive complete, or stands by while another member does."""
 
-    def __init__(
-        self,
-        destination: BackupDestination,
-        replica: Replica,
-        sampler: CommitSampler,
-        clock: Clock,
-        retain: Callable[[], None],
-    ) -> None:
-        """``retain`` is called when ``archived_index`` has changed."""
-        self._destination = destination
-        self._health = destination.health
-        self._interval_s = destination.health.archive_interval_s
-        self._replica = replica
-        self._sampler = sampler
-        self._clock = clock
-        self._retain = retain
-        self._lister = BackupLister(destination.location)
-        self._standby = ArchiverStandby(destination.member_name, self._interval_s)
+    _destination: BackupDestination
+    _replica: Replica
+    _sampler: CommitSampler
+    _clock: Clock
+    _retain: Callable[[], None]  # is called when ``archived_index`` has changed
+
+    def __post_init__(self) -> None:
+        self._health = self._destination.health
+        self._interval_s = self._health.archive_interval_s
+        self._lister = BackupLister(self._destination.location)
+        self._standby = ArchiverStandby(self._destination.member_name, self._interval_s)
         self._builder: SegmentBuilder | None = None  # None until the first listing
         self._idle: ArchiveSegment | None = None  # this member's last segment, if it has no entries
         self._has_written = False

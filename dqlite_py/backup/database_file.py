@@ -78,9 +78,8 @@ def vacuum_into(source: str, target: str, is_cancelled: Callable[[], bool]) -> N
     """Write a compact copy of ``source`` with the same rowids. Raises StatementError."""
     try:
         with closing(apsw.Connection(source)) as connection:
-            Authorizer.for_connection(
-                connection
-            )  # registers the functions that indexes and constraints may use
+            # Registers the functions that indexes and constraints may use.
+            Authorizer.for_connection(connection)
             connection.set_progress_handler(is_cancelled, _PROGRESS_STEPS)
             connection.execute("PRAGMA synchronous=OFF")
             connection.execute("VACUUM INTO ?", (target,))

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from dqlite_py.backup import storage
 from dqlite_py.backup.storage import SnapshotRefused, WriteFunction
 
 ENCRYPTED_SUFFIX: Final = ".age"
@@ -27,31 +28,18 @@ class KeyRequired(SnapshotRefused):
     """A file is encrypted, and no identity was given or none of the given ones matches."""
 
 
-@dataclass(frozen=True, slots=True)
-class AgeRecipients:
-    """Validated public keys. An empty set is falsy and means that nothing is encrypted."""
+class AgeRecipients(tuple[str, ...]):
+    """Validated public keys. If there are none, nothing is encrypted."""
 
-    keys: tuple[str, ...] = ()
+
+@dataclass(frozen=True, slots=True, repr=False)
+class AgeIdentities:
+    """pyrage's private keys, which ``repr`` does not reveal. An empty set is falsy."""
+
+    keys: Sequence[Any] = ()
 
     def __bool__(self) -> bool:
         return bool(self.keys)
-
-
-class AgeIdentities:
-    """Private keys, which ``repr`` does not reveal. An empty set is falsy."""
-
-    __slots__ = ("_keys",)
-
-    def __init__(self, keys: Iterable[Any] = ()) -> None:
-        self._keys = tuple(keys)
-
-    def __bool__(self) -> bool:
-        return bool(self._keys)
-
-    @property
-    def keys(self) -> tuple[Any, ...]:
-        """The pyrage key objects."""
-        return self._keys
 
 
 NO_RECIPIENTS: Final = AgeRecipients()
@@ -87,7 +75,7 @@ def parse_recipients(text: str) -> AgeRecipients:
             keys += _recipients_in(item)
     if not keys:
         raise SnapshotRefused(reason=f"the list of recipients {text!r} contains no public key")
-    return AgeRecipients(tuple(dict.fromkeys(keys)))
+    return AgeRecipients(dict.fromkeys(keys))
 
 
 def _recipients_in(path: str) -> list[str]:
@@ -125,7 +113,7 @@ def _recipient(key: str) -> Any:
 
 def load_identities(paths: Sequence[str]) -> AgeIdentities:
     """Read private keys from files written by `age-keygen`, or from SSH private key files."""
-    return AgeIdentities(key for path in paths for key in _identities_in(path))
+    return AgeIdentities(tuple(key for path in paths for key in _identities_in(path)))
 
 
 def _identities_in(path: str) -> list[Any]:
@@ -159,12 +147,11 @@ def _identities_in(path: str) -> list[Any]:
 
 def _read_key_file(path: str, kind: str) -> str:
     """Return the text of a key file in UTF-8 or UTF-16, with or without a byte order mark."""
-    try:
-        with open(path, "rb") as file:
-            data = file.read(_MAX_KEY_FILE_BYTES + 1)
-    except OSError as error:
-        reason = f"cannot read the {kind} file {path}: {error.strerror}"
-        raise SnapshotRefused(reason=reason) from error
+    with (
+        storage.refusing_os_errors(f"cannot read the {kind} file {path}"),
+        open(path, "rb") as file,
+    ):
+        data = file.read(_MAX_KEY_FILE_BYTES + 1)
     if len(data) > _MAX_KEY_FILE_BYTES:
         raise SnapshotRefused(reason=f"{path} is too large to be a key file: check the path")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -208,7 +195,7 @@ def decrypt_bytes(data: bytes, identities: AgeIdentities, what: str) -> bytes:
 def encrypt(chunks: Iterable[bytes], write: WriteFunction, recipients: AgeRecipients) -> None:
     """Encrypt a stream in constant memory. Exceptions of ``chunks`` and ``write`` propagate."""
     library = _library()
-    keys = [_recipient(key) for key in recipients.keys]
+    keys = [_recipient(key) for key in recipients]
     try:
         _Pipe(chunks, write).run(library.encrypt_io, keys)
     except library.EncryptError as error:

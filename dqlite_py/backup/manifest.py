@@ -35,9 +35,7 @@ class SnapshotOrigin:
     open_transaction_index: int = 0
     stale: bool = False  # the member could not confirm that it had all committed entries
     trigger: str = ""  # "schedule", "base", or "" for a snapshot that a user requested
-    parent_cluster_id: int = (
-        0  # id of the cluster that this timeline branched from; 0 if there is none
-    )
+    parent_cluster_id: int = 0  # the cluster that this timeline branched from; 0 if there is none
     branch_index: int = 0  # the last entry that this timeline took from its parent
     has_reliable_time: bool = True  # false if no clock majority agreed on ``unix_time_s``
 

@@ -21,8 +21,7 @@ from dqlite_py.backup import restore, rollback, s3, scratch, snapshot_file
 from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
 from dqlite_py.backup.saver import database_sources
 from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotOrigin, SnapshotRefused
-from dqlite_py.cluster import ids
-from dqlite_py.cluster import reset as resets
+from dqlite_py.cluster import ids, reset
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
 from dqlite_py.journal.datadir import (
     DATABASES_DIRECTORY,
@@ -64,9 +63,7 @@ _FAILURES: Final = {
     TimeoutError: "its keyspace is damaged or missing",
 }
 _THREAD_JOIN_S: Final = 5.0
-_OPEN_TIMEOUT_S: Final = (
-    60.0  # a damaged keyspace would wait forever for the copy of another member
-)
+_OPEN_TIMEOUT_S: Final = 60.0  # a damaged keyspace would wait forever for another member's copy
 
 
 def save_offline_snapshot(
@@ -143,9 +140,9 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
             reason=f"a rollback of {original} was interrupted: repeat it, or start the server once"
         )
     restore.install_staged(datadir, disk)
-    resets.finish_interrupted_reset(datadir, disk)
-    manifest = resets.load_manifest(datadir, disk)
-    catalog, members = catalogs.decode(manifest.payload), resets.committed_members(datadir, disk)
+    reset.finish_interrupted_reset(datadir, disk)
+    manifest = reset.load_manifest(datadir, disk)
+    catalog, members = catalogs.decode(manifest.payload), reset.committed_members(datadir, disk)
     identity = datadir.identity
     assert identity is not None
     if any(one.id == identity.member_id and one.is_witness for one in members):

@@ -6,7 +6,6 @@ Entries hold pages, so no SQL runs, and the files become identical to a member's
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from dataclasses import replace
 
 from dqlite_py.backup.segments import ArchivedEntry
@@ -15,17 +14,13 @@ from dqlite_py.backup.snapshot_file import (
     SnapshotFileReader,
     SnapshotOrigin,
     SnapshotRefused,
+    Tick,
 )
 from dqlite_py.kv.commands import decode_kv_metadata
 from dqlite_py.replica.core import entries
-from dqlite_py.replica.core.entries import (
-    CreateDatabaseEntry,
-    DropDatabaseEntry,
-    FramesEntry,
-    QuotaEntry,
-    TransactionPartEntry,
-)
 from dqlite_py.vfs import frames
+
+_CatalogEntry = entries.CreateDatabaseEntry | entries.DropDatabaseEntry | entries.QuotaEntry
 
 
 class LogReplayer:
@@ -34,7 +29,7 @@ class LogReplayer:
     All methods block and may raise OSError.
     """
 
-    def __init__(self, base: SnapshotFileReader, scratch: str, tick: Callable[[], None]) -> None:
+    def __init__(self, base: SnapshotFileReader, scratch: str, tick: Tick) -> None:
         """Unpack and verify the snapshot. Raises SnapshotRefused if it is damaged."""
         self._scratch = scratch
         self._base = base.manifest.origin
@@ -85,7 +80,7 @@ class LogReplayer:
         ):
             return self.revision
         content = entries.decode(change.data or b"")
-        assert isinstance(content, FramesEntry), "etcd's transactions are never in parts"
+        assert isinstance(content, entries.FramesEntry), "etcd's transactions are never in parts"
         return decode_kv_metadata(content.metadata).revision if content.metadata else self.revision
 
     def apply(self, change: ArchivedEntry) -> None:
@@ -109,9 +104,9 @@ class LogReplayer:
     ) -> None:
         if content is None:  # the first entry of a new leader voids unfinished transactions
             self._open_transactions.clear()
-        elif isinstance(content, TransactionPartEntry):
+        elif isinstance(content, entries.TransactionPartEntry):
             self._apply_part(index, content, is_new)
-        elif isinstance(content, FramesEntry):
+        elif isinstance(content, entries.FramesEntry):
             self._open_transactions.pop(content.database_id, None)
             if is_new:
                 self._write_pages(content)
@@ -126,24 +121,22 @@ class LogReplayer:
             )
         return self._sources[database]
 
-    def _change_catalog(
-        self, index: int, content: CreateDatabaseEntry | DropDatabaseEntry | QuotaEntry
-    ) -> None:
-        if isinstance(content, CreateDatabaseEntry):
+    def _change_catalog(self, index: int, content: _CatalogEntry) -> None:
+        if isinstance(content, entries.CreateDatabaseEntry):
             path = os.path.join(self._scratch, f"{index}.sqlite")
             with open(path, "wb") as file:
                 file.write(content.first_page)
             self._sources[index] = DatabaseSource(content.name, path, content.quota_bytes, index)
             return
         source = self._source(content.database_id)
-        if isinstance(content, DropDatabaseEntry):
+        if isinstance(content, entries.DropDatabaseEntry):
             os.unlink(source.path)
             del self._sources[content.database_id]
             self._open_transactions.pop(content.database_id, None)
         else:
             self._sources[content.database_id] = replace(source, quota_bytes=content.quota_bytes)
 
-    def _apply_part(self, index: int, part: TransactionPartEntry, is_new: bool) -> None:
+    def _apply_part(self, index: int, part: entries.TransactionPartEntry, is_new: bool) -> None:
         """Keep each part in a file until the last: a transaction may be larger than memory."""
         database = part.content.database_id
         if part.number == 0:
@@ -173,7 +166,7 @@ class LogReplayer:
     def _part_path(self, index: int) -> str:
         return os.path.join(self._scratch, f"{index}.part")
 
-    def _write_pages(self, content: FramesEntry) -> None:
+    def _write_pages(self, content: entries.FramesEntry) -> None:
         source = self._source(content.database_id)
         page_size = frames.encoded_page_size(content.frames)
         with open(source.path, "r+b") as file:

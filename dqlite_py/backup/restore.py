@@ -23,10 +23,10 @@ from dqlite_py.backup.snapshot_file import (
     SavedDatabase,
     SnapshotFileReader,
     SnapshotRefused,
+    Tick,
     ignore_progress,
 )
-from dqlite_py.cluster import initial_state as beginnings
-from dqlite_py.cluster.initial_state import InitialState
+from dqlite_py.cluster.initial_state import InitialState, store_initial_state
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
@@ -97,17 +97,19 @@ class RestoreSource:
 
     @contextmanager
     def open_snapshot(
-        self, scratch: str | None, tick: Callable[[], None] = ignore_progress
+        self, scratch: str | None, tick: Tick = ignore_progress
     ) -> Iterator[SnapshotFileReader]:
         """Yield the state as a snapshot, and warn if it is stale. Blocks; raises SnapshotRefused.
 
         Temporary files go into ``scratch``, or else into the system's directory.
         """
-        from dqlite_py.backup import rewind  # imported lazily, because most servers never restore
+        # Imported lazily, because most servers never restore.
+        from dqlite_py.backup import rewind
+        from dqlite_py.backup.targets import RecoveryTarget
 
         with rewind.open_at_target(
             self.path,
-            self.target or rewind.RecoveryTarget(),
+            self.target or RecoveryTarget(),
             self.identities,
             scratch,
             tick,
@@ -136,21 +138,17 @@ class StagedDatabases:
 def stage_backup(
     datadir: DataDir,
     disk: Disk,
-    path: str | RestoreSource,
+    source: RestoreSource,
     revisions: RevisionBump = NO_REVISION_BUMP,
-    tick: Callable[[], None] = ignore_progress,
+    tick: Tick = ignore_progress,
 ) -> StagedDatabases:
-    """Unpack and verify the backup at ``path`` in a data directory that has no member yet.
+    """Unpack and verify a backup in a data directory that has no member yet.
 
     Blocks, and calls ``tick`` for each megabyte. On failure, removes its files and raises
     SnapshotRefused.
     """
-    with _as_source(path).open_snapshot(datadir.path, tick) as archive:
+    with source.open_snapshot(datadir.path, tick) as archive:
         return stage_snapshot(datadir, disk, archive, revisions, tick)
-
-
-def _as_source(path: str | RestoreSource) -> RestoreSource:
-    return RestoreSource(path) if isinstance(path, str) else path
 
 
 def stage_snapshot(
@@ -158,7 +156,7 @@ def stage_snapshot(
     disk: Disk,
     archive: SnapshotFileReader,
     revisions: RevisionBump,
-    tick: Callable[[], None] = ignore_progress,
+    tick: Tick = ignore_progress,
     *,
     after_index: int = 0,
 ) -> StagedDatabases:
@@ -201,7 +199,7 @@ def _unpack(
     database: SavedDatabase,
     directory: str,
     creation_index: int,
-    tick: Callable[[], None],
+    tick: Tick,
 ) -> DatabaseRecord:
     """Extract one database under the file name that a member uses, and return its record."""
     record = DatabaseRecord(database.name, creation_index, 0, database.quota_bytes)
@@ -213,7 +211,7 @@ def _unpack(
     return replace(record, page_size=page_size)
 
 
-def _page_checksums(path: str, page_size: int, tick: Callable[[], None]) -> array[int]:
+def _page_checksums(path: str, page_size: int, tick: Tick) -> array[int]:
     """Return the page checksums of a database file, so that even its first read is verified."""
     image = StreamingChecksums(page_size)
     with open(path, "rb") as file:
@@ -285,7 +283,7 @@ def install_staged(datadir: DataDir, disk: Disk) -> None:
 
 
 def restore_data_dir(
-    path: str | RestoreSource,
+    source: RestoreSource,
     data_dir: str,
     disk: Disk,
     beginning: InitialState,
@@ -302,20 +300,17 @@ def restore_data_dir(
     if os.path.ismount(data_dir):
         raise SnapshotRefused(
             reason=f"{data_dir} is a file system of its own, which can not be put in place whole: "
-            f"start its server with --cluster-init --restore {_as_source(path).path}, or "
+            f"start its server with --cluster-init --restore {source.path}, or "
             " name a folder in it"
         )
     unfinished = os.path.normpath(data_dir) + UNFINISHED_SUFFIX
     DataDir.open(disk, unfinished).close()  # fails while another restore holds the lock
     disk.rmtree(unfinished)
     try:
-        datadir = DataDir.open(disk, unfinished)
-        try:
-            staged = stage_backup(datadir, disk, path, revisions)
-            beginnings.store_initial_state(datadir, disk, with_staged_databases(beginning, staged))
+        with closing(DataDir.open(disk, unfinished)) as datadir:
+            staged = stage_backup(datadir, disk, source, revisions)
+            store_initial_state(datadir, disk, with_staged_databases(beginning, staged))
             install_staged(datadir, disk)
-        finally:
-            datadir.close()
         disk.rename(unfinished, data_dir)
         disk.sync_dir(os.path.dirname(os.path.abspath(data_dir)))
     except OSError as error:

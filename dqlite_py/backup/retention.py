@@ -113,9 +113,8 @@ def prune_automatic_backups(
     _delete_snapshots(to_delete, on_deleted)
     if timeline.segments and (reason := _reason_to_keep_segments(inventory)):
         raise SnapshotRefused(reason=reason)
-    if (
-        to_delete
-    ):  # a new base alone expires nothing: the base of older changes may be kept elsewhere
+    # A new base alone expires nothing: the base of older changes may be kept elsewhere.
+    if to_delete:
         _delete_segments(inventory.location, obsolete_segments(timeline, bases), on_deleted)
 
 
@@ -188,7 +187,7 @@ def _expired_if_newest_is_good(
         kept = (snapshot for snapshot in series if snapshot not in to_delete)
         newest = max(kept, key=lambda s: (not s.origin.stale, s.origin.index, s.origin.unix_time_s))
         try:
-            snapshot_file.verify_stored_snapshot(newest.file.path, snapshot_file.ignore_progress)
+            snapshot_file.verify_stored_snapshot(newest.file.path)
             return to_delete
         except SnapshotRefused as error:
             warn(f"{error.reason}; it is neither counted nor deleted")

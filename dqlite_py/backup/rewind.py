@@ -24,23 +24,19 @@ from dqlite_py.backup.inventory import (
 )
 from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.segments import to_ms
-from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest, SnapshotRefused
+from dqlite_py.backup.snapshot_file import (
+    SnapshotFileReader,
+    SnapshotManifest,
+    SnapshotRefused,
+    Tick,
+)
 from dqlite_py.backup.targets import (
     RecoveryTarget,
     choose_timeline,
     index_at_time,
-    parse_time,
     unrecoverable_time_error,
 )
 from dqlite_py.backup.timeline_reader import TimelineReader
-
-__all__ = [
-    "RecoveryTarget",
-    "open_at_target",
-    "parse_time",
-    "replay_from_snapshot",
-    "write_snapshot_at",
-]
 
 
 def write_snapshot_at(
@@ -51,7 +47,7 @@ def write_snapshot_at(
     warn: Callable[[str], None],
     identities: AgeIdentities = NO_IDENTITIES,
     recipients: AgeRecipients = NO_RECIPIENTS,
-    tick: Callable[[], None] = snapshot_file.ignore_progress,
+    tick: Tick = snapshot_file.ignore_progress,
     accepts_older: bool = False,
 ) -> SnapshotManifest:
     """Write a snapshot of exactly the target's state to ``path``. Blocks.
@@ -71,22 +67,20 @@ def write_snapshot_at(
     else:
         last = index_at_time(reader, target.unix_s, warn)
     parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
-    try:
-        with _best_state(reader, target, last, is_lenient, parent, tick) as state:
-            origin = state.origin
-            if is_lenient and origin.index < last:
-                _require_only_damage(reader.failures)
-                warn(
-                    f"the newest changes are not recoverable. The result is the state of "
-                    f"{format_time(to_ms(origin.unix_time_s))}, at entry {origin.index} of {last}"
-                )
-            if target.unix_s is not None and origin.index == last:
-                origin = replace(
-                    origin, stale=False, unix_time_s=target.unix_s, has_reliable_time=True
-                )
-            return snapshot_file.write_snapshot(path, origin, state.sources, tick, recipients)
-    except OSError as error:
-        raise SnapshotRefused(reason=f"{path} cannot be written: {error.strerror}") from error
+    with (
+        storage.refusing_os_errors(f"{path} cannot be written"),
+        _best_state(reader, target, last, is_lenient, parent, tick) as state,
+    ):
+        origin = state.origin
+        if is_lenient and origin.index < last:
+            _require_only_damage(reader.failures)
+            warn(
+                f"the newest changes are not recoverable. The result is the state of "
+                f"{format_time(to_ms(origin.unix_time_s))}, at entry {origin.index} of {last}"
+            )
+        if target.unix_s is not None and origin.index == last:
+            origin = replace(origin, stale=False, unix_time_s=target.unix_s, has_reliable_time=True)
+        return snapshot_file.write_snapshot(path, origin, state.sources, tick, recipients)
 
 
 def _require_known_end(
@@ -122,7 +116,7 @@ def open_at_target(
     target: RecoveryTarget,
     identities: AgeIdentities,
     scratch_parent: str | None,
-    tick: Callable[[], None],
+    tick: Tick,
     warn: Callable[[str], None],
 ) -> Iterator[SnapshotFileReader]:
     """Open a snapshot file, or the state that a backup directory or bucket has for the target.
@@ -170,7 +164,7 @@ def _best_state(
     last: int,
     is_lenient: bool,
     parent: str,
-    tick: Callable[[], None],
+    tick: Tick,
 ) -> Iterator[LogReplayer]:
     """Yield the target's state, built on the newest snapshot that is usable."""
     for base in reversed(reader.timeline.snapshots[:]):
@@ -203,7 +197,7 @@ def replay_from_snapshot(
     last: int,
     revision: int | None,
     directory: str,
-    tick: Callable[[], None],
+    tick: Tick,
 ) -> LogReplayer | None:
     """Unpack a snapshot and replay up to entry ``last``, ``revision`` or a gap, whichever is first.
 

@@ -25,9 +25,8 @@ import apsw
 from dqlite_py.backup import restore
 from dqlite_py.backup.restore import RevisionBump, StagedDatabases
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, open_immutable
-from dqlite_py.cluster import initial_state as beginnings
-from dqlite_py.cluster import reset as resets
-from dqlite_py.cluster.initial_state import InitialState
+from dqlite_py.cluster import reset
+from dqlite_py.cluster.initial_state import InitialState, store_initial_state
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal.datadir import (
     CLUSTER_ORIGIN_FILE,
@@ -59,9 +58,7 @@ class RollbackRecord:
 
     cluster_id: int  # of the new cluster
     old_data_directory: str  # the name of a subdirectory of the data directory
-    request_fingerprint: (
-        str  # identifies the restored state, so that a repeated command is recognized
-    )
+    request_fingerprint: str  # identifies the restored state, to recognize a repeated command
     report_lines: Sequence[str]  # printed for the operator
     is_done: bool = False
 
@@ -100,17 +97,17 @@ def prepare_rollback(
                 reason=f"{datadir.path}/{name} is a mount point, so its data cannot be moved "
                 "aside. Restore into a new --data-dir with --cluster-init --restore"
             )
-    old = resets.load_manifest(datadir, disk)
+    old = reset.load_manifest(datadir, disk)
     revisions = replace(
         revisions,
         replaced_revision=_revision_in(datadir.database_path(old.generation, PRIMARY_DATABASE)),
     )
     with closing(DataDir.open(disk, f"{work_path(datadir)}/new")) as new, _disk_errors(new.path):
         staged = restore.stage_snapshot(new, disk, archive, revisions, after_index=old.index)
-        beginnings.store_initial_state(new, disk, restore.with_staged_databases(beginning, staged))
+        store_initial_state(new, disk, restore.with_staged_databases(beginning, staged))
         restore.install_staged(new, disk)
-        resets.record_former_clusters(
-            new, resets.former_cluster_ids(datadir) | {datadir.identity.cluster_id}
+        reset.record_former_clusters(
+            new, reset.former_cluster_ids(datadir) | {datadir.identity.cluster_id}
         )
         kept = f"{work_path(datadir)}/old"
         disk.mkdir(kept)

@@ -14,7 +14,7 @@ import os
 import threading
 from base64 import b64encode
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from hashlib import md5
 from typing import Any, Final
@@ -82,10 +82,9 @@ def open_upload(path: str) -> Iterator[Callable[[bytes], None]]:
 
 def download(path: str, **conditions: str) -> bytes:
     """Return an object with one GET. ``conditions`` are further parameters of GetObject."""
-    bucket, key = split_url(path)
     attempts_left = _DOWNLOAD_ATTEMPTS
     while True:
-        body = _request("get_object", Bucket=bucket, Key=key, **conditions)["Body"]
+        body = _request("get_object", path, **conditions)["Body"]
         try:
             with _translate_errors():
                 return bytes(body.read())
@@ -104,41 +103,32 @@ def open_object(path: str) -> io.BufferedReader:
 
 def list_objects(directory: str) -> list[tuple[str, int]]:
     """Return the name and size of each object directly below ``directory``."""
-    entries = _entries("list_objects_v2", "Contents", directory)
-    with _translate_errors():
-        return [(name, entry["Size"]) for name, entry in entries]
+    return _entries("list_objects_v2", "Contents", "Size", directory)
 
 
 def delete(path: str) -> None:
     """Delete an object. A missing object is not an error."""
-    bucket, key = split_url(path)
-    _request("delete_object", Bucket=bucket, Key=key)
+    _request("delete_object", path)
 
 
 def start_upload(path: str) -> str:
     """Start a multipart upload and return its id."""
-    bucket, key = split_url(path)
-    return str(_request("create_multipart_upload", Bucket=bucket, Key=key)["UploadId"])
+    return str(_request("create_multipart_upload", path)["UploadId"])
 
 
 def unfinished_uploads(directory: str) -> list[tuple[str, str]]:
     """Return the object name and id of each multipart upload directly below ``directory``."""
-    uploads = _entries("list_multipart_uploads", "Uploads", directory)
-    with _translate_errors():
-        return [(name, upload["UploadId"]) for name, upload in uploads]
+    return _entries("list_multipart_uploads", "Uploads", "UploadId", directory)
 
 
 def abort_upload(path: str, upload_id: str) -> None:
     """Discard a multipart upload. One that has already ended is not an error."""
-    bucket, key = split_url(path)
-    try:
-        _request("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload_id)
-    except FileNotFoundError:
-        return
+    with suppress(FileNotFoundError):
+        _request("abort_multipart_upload", path, UploadId=upload_id)
 
 
-def _entries(operation: str, field: str, directory: str) -> list[tuple[str, Any]]:
-    """Return the entries of a paginated listing, each with its name relative to ``directory``."""
+def _entries(operation: str, field: str, detail: str, directory: str) -> list[tuple[str, Any]]:
+    """Return the entries of a paginated listing, as (name in ``directory``, ``detail``)."""
     bucket, key = split_url(directory)
     prefix = f"{key}/" if key else ""
     with _translate_errors():
@@ -149,8 +139,8 @@ def _entries(operation: str, field: str, directory: str) -> list[tuple[str, Any]
             for entry in page.get(field, ())
             if entry["Key"].startswith(prefix)
         ]
-    # Some services ignore the delimiter for uploads, and consoles store a directory as an object.
-    return [(name, entry) for name, entry in named if name and "/" not in name]
+        # Some services ignore the delimiter for uploads; consoles store a directory as an object.
+        return [(name, entry[detail]) for name, entry in named if name and "/" not in name]
 
 
 class _SharedClient:
@@ -210,9 +200,10 @@ def _new_client() -> Any:
     return session.create_client("s3", config=config)
 
 
-def _request(operation: str, **parameters: Any) -> Any:
+def _request(operation: str, path: str, **parameters: Any) -> Any:
+    bucket, key = split_url(path)
     with _translate_errors():
-        response = getattr(_CLIENT.get(), operation)(**parameters)
+        response = getattr(_CLIENT.get(), operation)(Bucket=bucket, Key=key, **parameters)
     # A web server that responds 200 to everything must not pass for a successful upload.
     if operation in _REQUIRED_FIELDS and _REQUIRED_FIELDS[operation] not in response:
         raise OSError(errno.EPROTO, _NOT_S3)
@@ -284,9 +275,8 @@ class _Upload:
             self._send_buffer("put_object")
             return
         self._send_part()
-        bucket, key = split_url(self._path)
         parts = {"UploadId": self._upload_id, "MultipartUpload": {"Parts": self._parts}}
-        _request("complete_multipart_upload", Bucket=bucket, Key=key, **parts)
+        _request("complete_multipart_upload", self._path, **parts)
 
     def abort(self) -> None:
         """Discard the parts that were sent."""
@@ -300,20 +290,16 @@ class _Upload:
         self._parts.append({"PartNumber": number, "ETag": response["ETag"]})
 
     def _send_buffer(self, operation: str, **parameters: Any) -> Any:
-        bucket, key = split_url(self._path)
         body, self._buffer = self._buffer, bytearray()
         checksum = b64encode(md5(body, usedforsecurity=False).digest()).decode()
-        return _request(
-            operation, Bucket=bucket, Key=key, Body=body, ContentMD5=checksum, **parameters
-        )
+        return _request(operation, self._path, Body=body, ContentMD5=checksum, **parameters)
 
 
 class _RangeReader(io.RawIOBase):
     """One version of an object, read through a window that grows while reads are sequential."""
 
     def __init__(self, path: str) -> None:
-        bucket, key = split_url(path)
-        head = _request("head_object", Bucket=bucket, Key=key)
+        head = _request("head_object", path)
         self._path = path
         self._size_bytes = int(head["ContentLength"])
         self._same_version = {"IfMatch": head["ETag"]} if head.get("ETag") else {}
@@ -333,10 +319,6 @@ class _RangeReader(io.RawIOBase):
         """See ``io.IOBase``."""
         start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size_bytes}[whence]
         self._position = max(0, start + offset)
-        return self._position
-
-    def tell(self) -> int:
-        """See ``io.IOBase``."""
         return self._position
 
     def readall(self) -> bytes:

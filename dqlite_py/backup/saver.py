@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from dqlite_py.backup import s3, snapshot_file
+from dqlite_py.backup import s3, snapshot_file, storage
 from dqlite_py.backup.encryption import AgeRecipients
 from dqlite_py.backup.snapshot_file import (
     DatabaseSource,
@@ -35,16 +35,14 @@ def _write(
     origin: SnapshotOrigin,
     sources: Sequence[DatabaseSource],
     recipients: AgeRecipients,
-    tick: Callable[[], None],
+    tick: snapshot_file.Tick,
 ) -> SnapshotManifest:
     """Write a snapshot without taking the space that the log needs, if they share a disk."""
     if not s3.is_s3_url(path):
         size_bytes = sum(os.path.getsize(source.path) for source in sources)
         directory = os.path.dirname(path) or "."
-        try:
+        with storage.refusing_os_errors(f"cannot use {directory}"):
             free_bytes = OsDisk().free_bytes(directory)
-        except OSError as error:
-            raise SnapshotRefused(reason=f"cannot use {directory}: {error.strerror}") from error
         kept_bytes = SMALLEST_FLOORS.temporary_bytes
         if free_bytes < size_bytes + kept_bytes:
             raise SnapshotRefused(

@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
@@ -41,24 +42,19 @@ def next_due_time_s(schedule: str, now_s: float) -> float:
     return next(due_s for one in due if (due_s := one.timestamp()) > now_s)
 
 
+@dataclass(eq=False)
 class SnapshotScheduler:
     """Saves snapshots to one destination, unless another member has, and applies retention."""
 
-    def __init__(
-        self,
-        destination: BackupDestination,
-        replica: Replica,
-        saver: SnapshotSaver,
-        config: SnapshotConfig,
-        clock: Clock,
-    ) -> None:
-        self._destination = destination
-        self._health = destination.health
-        self._replica = replica
-        self._saver = saver
-        self._config = config
-        self._clock = clock
-        self._lister = BackupLister(destination.location)
+    _destination: BackupDestination
+    _replica: Replica
+    _saver: SnapshotSaver
+    _config: SnapshotConfig
+    _clock: Clock
+
+    def __post_init__(self) -> None:
+        self._health = self._destination.health
+        self._lister = BackupLister(self._destination.location)
         self._next_s = 0.0  # when the schedule is due next
         self._due_s: float | None = None  # the scheduled time whose snapshot is still missing
         self._is_checked = False

@@ -96,9 +96,7 @@ class SegmentBuilder:
         self._steps: int | None = None
         self._changes: list[ArchivedEntry] = []
         self._size_bytes = 0
-        self.finished_batches: list[
-            SegmentBatch
-        ] = []  # the caller removes each batch once it is stored
+        self.finished_batches: list[SegmentBatch] = []  # the caller removes each once it is stored
 
     @property
     def last_stored_index(self) -> int:

@@ -21,7 +21,7 @@ import os
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
@@ -44,8 +44,6 @@ from dqlite_py.backup.manifest import SnapshotOrigin as SnapshotOrigin
 from dqlite_py.backup.manifest import SnapshotSidecar
 from dqlite_py.backup.storage import SIDECAR_SUFFIX, FileMissing
 from dqlite_py.backup.storage import SnapshotRefused as SnapshotRefused
-from dqlite_py.backup.storage import store_bytes as store_bytes
-from dqlite_py.backup.storage import write_with_periodic_sync as write_with_periodic_sync
 from dqlite_py.backup.zip_stream import ZipStreamVerifier
 from dqlite_py.kv import store
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
@@ -73,6 +71,8 @@ _BOLT_MAGIC_OFFSET: Final = 16
 _PREFIX_BYTES: Final = 256
 _EARLIEST_ZIP_TIME: Final = (1980, 1, 1, 0, 0, 0)  # that the ZIP format can represent
 
+Tick = Callable[[], None]  # is called as work progresses; it may raise to cancel the work
+
 
 @dataclass(frozen=True, slots=True)
 class DatabaseSource:
@@ -94,6 +94,12 @@ class SnapshotSummary:
     databases: tuple[str, ...]  # names; empty if the snapshot is encrypted
     is_encrypted: bool
 
+    @classmethod
+    def from_manifest(cls, manifest: SnapshotManifest, *, is_encrypted: bool) -> SnapshotSummary:
+        """Return the summary of a snapshot whose manifest has been read."""
+        names = tuple(database.name for database in manifest.databases)
+        return cls(manifest.origin, manifest.revision, names, is_encrypted)
+
 
 class _Encrypted(KeyRequired):
     """No identity was given. The attributes tie a sidecar to the file."""
@@ -112,15 +118,10 @@ def create_database(path: str) -> None:
         file.write(empty_database_image(PAGE_BYTES))
 
 
-@contextmanager
-def open_immutable(path: str) -> Iterator[apsw.Connection]:
+def open_immutable(path: str) -> closing[apsw.Connection]:
     """Open a database that nothing writes to, read-only and without creating side files."""
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
-    connection = apsw.Connection(f"file:{quote(path)}?immutable=1", flags=flags)
-    try:
-        yield connection
-    finally:
-        connection.close()
+    return closing(apsw.Connection(f"file:{quote(path)}?immutable=1", flags=flags))
 
 
 def require_valid_database(header: bytes, size_bytes: int, what: str) -> None:
@@ -151,7 +152,7 @@ def write_snapshot(
     path: str,
     origin: SnapshotOrigin,
     databases: Sequence[DatabaseSource],
-    tick: Callable[[], None] = ignore_progress,
+    tick: Tick = ignore_progress,
     recipients: AgeRecipients = NO_RECIPIENTS,
 ) -> SnapshotManifest:
     """Write a snapshot of ``databases``, which must include etcd's; see ``store_chunks``."""
@@ -161,7 +162,7 @@ def write_snapshot(
 def store_chunks(
     path: str,
     source_chunks: Iterable[bytes],
-    tick: Callable[[], None] = ignore_progress,
+    tick: Tick = ignore_progress,
     recipients: AgeRecipients = NO_RECIPIENTS,
 ) -> SnapshotManifest:
     """Store the output of ``snapshot_chunks`` at ``path``, encrypted if there are ``recipients``.
@@ -193,10 +194,10 @@ def store_chunks(
             manifest = _verified_manifest(path, stream)
             if is_new:
                 on_failure.callback(_remove_lone_sidecar, path)
-                store_bytes(path + SIDECAR_SUFFIX, [stored.sidecar(manifest).to_json()])
+                storage.store_bytes(path + SIDECAR_SUFFIX, [stored.sidecar(manifest).to_json()])
         on_failure.pop_all()
     if recipients and not is_new:
-        store_bytes(path + SIDECAR_SUFFIX, [stored.sidecar(manifest).to_json()])
+        storage.store_bytes(path + SIDECAR_SUFFIX, [stored.sidecar(manifest).to_json()])
     return manifest
 
 
@@ -228,7 +229,7 @@ def _remove_lone_sidecar(path: str) -> None:
             storage.unlink(path + SIDECAR_SUFFIX)
 
 
-def _with_ticks(chunks: Iterable[bytes], tick: Callable[[], None]) -> Iterator[bytes]:
+def _with_ticks(chunks: Iterable[bytes], tick: Tick) -> Iterator[bytes]:
     for chunk in chunks:
         tick()
         yield chunk
@@ -278,7 +279,10 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
     output, saved = _ZipOutputBuffer(), []
     with zipfile.ZipFile(cast(Any, output), "w") as archive:
         for source in ordered:
-            with _open_source(source.path) as file:
+            with (
+                storage.refusing_os_errors(f"{source.path} can not be read"),
+                open(source.path, "rb") as file,
+            ):
                 described, digest = _describe(source, file), sha256()
                 entry = _entry(described.zip_entry_name, described.size_bytes, modified_time)
                 with archive.open(entry, "w") as packed:
@@ -296,15 +300,6 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
         text = manifest.to_json().encode()
         archive.writestr(_entry(MANIFEST_NAME, len(text), modified_time), text)
     yield output.take()
-
-
-@contextmanager
-def _open_source(path: str) -> Iterator[IO[bytes]]:
-    try:
-        with open(path, "rb") as file:
-            yield file
-    except OSError as error:
-        raise SnapshotRefused(reason=f"{path} can not be read: {error.strerror}") from error
 
 
 def _describe(source: DatabaseSource, file: IO[bytes]) -> SavedDatabase:
@@ -356,24 +351,22 @@ def read_summary(path: str) -> SnapshotSummary:
     """
     try:
         with SnapshotFileReader(path) as archive:
-            manifest = archive.manifest
+            return SnapshotSummary.from_manifest(archive.manifest, is_encrypted=False)
     except _Encrypted as encrypted:
         sidecar = _read_sidecar(path, encrypted)
         return SnapshotSummary(sidecar.origin, sidecar.revision, (), is_encrypted=True)
-    names = tuple(database.name for database in manifest.databases)
-    return SnapshotSummary(manifest.origin, manifest.revision, names, is_encrypted=False)
 
 
-def verify_stored_snapshot(path: str, tick: Callable[[], None] = ignore_progress) -> None:
+def verify_stored_snapshot(path: str) -> None:
     """Read a whole snapshot and compare it with its manifest or, if encrypted, its sidecar.
 
-    Raises the same errors as ``read_summary``. ``tick`` is called for each megabyte.
+    Raises the same errors as ``read_summary``.
     """
     try:
         with SnapshotFileReader(path) as archive:
-            archive.verify(tick)
+            archive.verify()
     except _Encrypted as encrypted:
-        if _read_sidecar(path, encrypted).sha256 != _digest_of(path, tick):
+        if _read_sidecar(path, encrypted).sha256 != _digest_of(path, ignore_progress):
             raise _refused(path, "it is damaged: its SHA-256 differs from its sidecar's") from None
 
 
@@ -403,7 +396,7 @@ def _read_sidecar(path: str, encrypted: _Encrypted) -> SnapshotSidecar:
     return sidecar
 
 
-def _digest_of(path: str, tick: Callable[[], None]) -> str:
+def _digest_of(path: str, tick: Tick) -> str:
     digest = sha256()
     with storage.open_file(path) as file:
         for chunk in _with_ticks(_chunks_of(path, file), tick):
@@ -472,13 +465,11 @@ class SnapshotFileReader:
         identities: AgeIdentities = NO_IDENTITIES,
         *,
         scratch_dir: str | None = None,
-        tick: Callable[[], None] = ignore_progress,
     ) -> None:
         """Open ``path`` and read its manifest. Raises SnapshotRefused or KeyRequired.
 
         An encrypted snapshot is decrypted immediately into an anonymous file, which the kernel
-        frees when the process ends. That file is in ``scratch_dir``, by default in ``TMPDIR``, and
-        ``tick`` is called for each megabyte of it.
+        frees when the process ends. That file is in ``scratch_dir``, by default in ``TMPDIR``.
         """
         self.path = path
         self._raw_file = storage.open_file(path)
@@ -487,7 +478,7 @@ class SnapshotFileReader:
                 self.size_bytes = self._raw_file.seek(0, os.SEEK_END)  # as stored
             self.is_encrypted = encryption.is_encrypted(beginning := self._read_prefix())
             if self.is_encrypted:
-                self._decrypt(identities, scratch_dir, tick)
+                self._decrypt(identities, scratch_dir)
                 beginning = self._read_prefix()
             self.manifest = self._open_content(beginning)
         except BaseException:
@@ -504,20 +495,17 @@ class SnapshotFileReader:
         """Close the file."""
         self._raw_file.close()
 
-    def verify(self, tick: Callable[[], None] = ignore_progress) -> None:
-        """Read every database, and raise SnapshotRefused unless it matches the manifest.
-
-        ``tick`` is called for each megabyte.
-        """
+    def verify(self) -> None:
+        """Read every database, and raise SnapshotRefused unless it matches the manifest."""
         for database in self.manifest.databases:
             for _ in self._chunks(database):
-                tick()
+                pass
 
     def extract(
         self,
         database: SavedDatabase,
         path: str,
-        tick: Callable[[], None] = ignore_progress,
+        tick: Tick = ignore_progress,
         *,
         durable: bool = True,
     ) -> None:
@@ -527,29 +515,25 @@ class SnapshotFileReader:
         called for each megabyte. On failure, removes the file and raises SnapshotRefused.
         """
         chunks = _with_ticks(self._chunks(database), tick)
-        try:
+        with storage.refusing_os_errors(f"{path} can not be written"):
             file = storage.create_private_file(path)
             try:
                 with file:
                     if durable:
-                        write_with_periodic_sync(file, chunks)
+                        storage.write_with_periodic_sync(file, chunks)
                     else:
                         file.writelines(chunks)
             except BaseException:
                 with suppress(OSError):
                     os.unlink(path)
                 raise
-        except OSError as error:
-            raise SnapshotRefused(reason=f"{path} can not be written: {error.strerror}") from error
 
     def _read_prefix(self) -> bytes:
         with self._translate_errors():
             self._raw_file.seek(0)
             return self._raw_file.read(_PREFIX_BYTES)
 
-    def _decrypt(
-        self, identities: AgeIdentities, scratch_dir: str | None, tick: Callable[[], None]
-    ) -> None:
+    def _decrypt(self, identities: AgeIdentities, scratch_dir: str | None) -> None:
         """Replace the open file by its plaintext."""
         import tempfile
 
@@ -563,7 +547,7 @@ class SnapshotFileReader:
         try:
             with self._raw_file as ciphertext:
                 ciphertext.seek(0)
-                chunks = _with_ticks(_chunks_of(self.path, ciphertext), tick)
+                chunks = _chunks_of(self.path, ciphertext)
                 plaintext = self._raw_file = tempfile.TemporaryFile(dir=scratch_dir)  # noqa: SIM115
                 encryption.decrypt(chunks, plaintext.write, identities, self.path)
                 plaintext.flush()

@@ -12,9 +12,7 @@ from dqlite_py.backup import encryption, storage
 from dqlite_py.backup.snapshot_file import SNAPSHOT_SUFFIX
 
 SCHEDULED_PREFIX: Final = "scheduled"
-BASE_PREFIX: Final = (
-    "base"  # for a snapshot that a server saved because archived changes had no base
-)
+BASE_PREFIX: Final = "base"  # for a snapshot that was saved because archived changes had no base
 _NAME: Final = re.compile(r"(?P<series>.+)-(?P<time>[0-9]{1,11})\.zip(?:\.age)?")
 
 

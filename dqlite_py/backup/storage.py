@@ -61,6 +61,15 @@ def is_io_failure(error: SnapshotRefused) -> bool:
     return isinstance(cause, OSError) and cause.errno not in (None, errno.EINVAL)
 
 
+@contextmanager
+def refusing_os_errors(failure: str) -> Iterator[None]:
+    """Convert an OSError to SnapshotRefused, whose reason is ``failure`` and the error's text."""
+    try:
+        yield
+    except OSError as error:
+        raise SnapshotRefused(reason=f"{failure}: {error.strerror}") from error
+
+
 # --- destinations ---------------------------------------------------------------------------------
 def require_supported_location(location: str) -> None:
     """Reject a location that is neither a path nor a well-formed s3:// URL. Performs no I/O."""
@@ -80,7 +89,7 @@ def require_supported_location(location: str) -> None:
 
 
 def require_usable_location(location: str) -> None:
-    """Check ``require_supported_location``, and reject a bucket if boto3 is not installed."""
+    """Check ``require_supported_location``, and also reject a bucket if boto3 is not installed."""
     require_supported_location(location)
     if s3.is_s3_url(location) and find_spec("boto3") is None:
         raise SnapshotRefused(reason=f"cannot use {location}: {s3.MISSING_BOTO3_MESSAGE}")
@@ -278,12 +287,8 @@ def translate_read_errors(path: str) -> Iterator[None]:
 def unlink(path: str) -> None:
     """Delete a file. A missing file is not an error."""
     require_supported_location(path)
-    try:
+    with refusing_os_errors(f"cannot delete {path}"), suppress(FileNotFoundError):
         (s3.delete if s3.is_s3_url(path) else os.unlink)(path)
-    except FileNotFoundError:
-        return
-    except OSError as error:
-        raise SnapshotRefused(reason=f"cannot delete {path}: {error.strerror}") from error
 
 
 # --- writing --------------------------------------------------------------------------------------
@@ -307,11 +312,9 @@ def open_atomic_writer(
     bucket, where the service verifies a checksum of each request.
     """
     require_supported_location(path)
-    try:
-        with s3.open_upload(path) if s3.is_s3_url(path) else _replacing(path, verify) as write:
-            yield write
-    except OSError as error:
-        raise SnapshotRefused(reason=f"{path} can not be written: {error.strerror}") from error
+    upload = s3.open_upload(path) if s3.is_s3_url(path) else _replacing(path, verify)
+    with refusing_os_errors(f"{path} can not be written"), upload as write:
+        yield write
 
 
 @contextmanager

@@ -36,9 +36,7 @@ class TimelineReader:
         self.identities = identities
         self.timeline = Timeline(timeline.cluster_id, timeline.snapshots[:], timeline.segments[:])
         self.failures: list[SnapshotRefused] = []
-        self.verified_segments: set[str] = (
-            set()
-        )  # names of the segments that were read without a failure
+        self.verified_segments: set[str] = set()  # the names of those read without a failure
         self._warn = warn
 
     def discard(self, file: ArchiveSegment | ListedSnapshot, error: SnapshotRefused) -> None:

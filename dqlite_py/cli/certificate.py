@@ -14,7 +14,7 @@ from cryptography import x509
 
 from dqlite_py.cli.output import print_rows
 from dqlite_py.cli.suggestions import SuggestingGroup
-from dqlite_py.cluster import ca_status, enrollment, signing
+from dqlite_py.cluster import ca_rotation, ca_status, enrollment, signing
 from dqlite_py.cluster.ca_names import (
     CA_FILE,
     CA_KEY_FILES,
@@ -22,15 +22,7 @@ from dqlite_py.cluster.ca_names import (
     CLIENT_PAIR,
     PEER_PAIR,
 )
-from dqlite_py.cluster.ca_rotation import (
-    FINISH_STEP,
-    REISSUE_STEP,
-    REMEDY_BY_FAILURE,
-    ROTATION_STEPS,
-    TRUST_STEP,
-    CaRotation,
-    survey_members,
-)
+from dqlite_py.cluster.ca_rotation import FINISH_STEP, REISSUE_STEP, REMEDY_BY_FAILURE, TRUST_STEP
 from dqlite_py.cluster.ca_status import MemberCaStatus
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed
@@ -84,7 +76,7 @@ def command() -> None:
 
 
 @command.command("rotate-ca")
-@click.argument("step", type=click.Choice(ROTATION_STEPS), default=TRUST_STEP)
+@click.argument("step", type=click.Choice(ca_rotation.ROTATION_STEPS), default=TRUST_STEP)
 @_machine_options
 def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
     """Replace the CA without downtime, which revokes every certificate of the old one.
@@ -99,7 +91,7 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
         raise StartRefused(reason=UNMANAGED_CA_MESSAGE.format(folder=printable(cert_dir)))
     token = _token(data_dir)
     is_witness = os.path.exists(os.path.join(data_dir, WITNESS_FILE))
-    rotation = CaRotation(directory, token, urls, witness=is_witness)
+    rotation = ca_rotation.CaRotation(directory, token, urls, witness=is_witness)
     with _translate_errors(cert_dir), directory.locked():
         run = {
             TRUST_STEP: rotation.trust_new_ca,
@@ -141,7 +133,7 @@ def status_command(cert_dir: str, data_dir: str, endpoints: str, output: str) ->
     if not CertificateDirectory(cert_dir).is_managed:
         raise StartRefused(reason=UNMANAGED_CA_MESSAGE.format(folder=printable(cert_dir)))
     with _translate_errors(cert_dir):
-        members = survey_members(_urls(endpoints), _token(data_dir))
+        members = ca_rotation.survey_members(_urls(endpoints), _token(data_dir))
     new_cas = {ca for status in members.statuses.values() for ca in status.cas[1:]}
     rows = [
         {

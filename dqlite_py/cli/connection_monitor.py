@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, diagnose_connection
+from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, FailureDiagnosis, diagnose_connection
 from dqlite_py.cli.endpoints import CallRefused, ServerTarget
 from dqlite_py.cli.rpc import ServerCallFailed
 from dqlite_py.client import Error, OutcomeUnknown, TransactionLost
@@ -33,22 +33,20 @@ def monitor_first_connection(
     call fail. The block then raises CallRefused with a diagnosis for each of ``targets``.
     """
     finished, began_s = threading.Event(), time.monotonic()
-    obstacles: list[ServerCallFailed] = []
+    obstacles: list[FailureDiagnosis] = []
 
     def monitor() -> None:
         if finished.wait(NOTICE_DELAY_S):
             return
         _print_waiting(targets)
         while not finished.wait(PROBE_INTERVAL_S):
-            diagnoses = [(target, diagnose_connection(target)) for target in targets]
-            if not all(one.cause for _, one in diagnoses):
+            diagnoses = [diagnose_connection(target) for target in targets]
+            if not all(one.cause for one in diagnoses):
                 return  # a server is up; give it time for an election
-            is_silent = any(one.cause == NO_RESPONSE_TEXT for _, one in diagnoses)  # it may be busy
-            in_vain = all(one.is_permanent for _, one in diagnoses)
-            if in_vain or time.monotonic() - began_s > GIVE_UP_AFTER_S * (1 + is_silent):
-                obstacles.extend(
-                    ServerCallFailed(to, one.cause, one.remedy) for to, one in diagnoses
-                )
+            is_silent = any(one.cause == NO_RESPONSE_TEXT for one in diagnoses)  # it may be busy
+            is_futile = all(one.is_permanent for one in diagnoses)
+            if is_futile or time.monotonic() - began_s > GIVE_UP_AFTER_S * (1 + is_silent):
+                obstacles.extend(diagnoses)
                 give_up()
                 return
 
@@ -57,7 +55,7 @@ def monitor_first_connection(
         yield
     except Exception:
         if obstacles:
-            raise CallRefused("; ".join(one.format_message() for one in obstacles)) from None
+            raise CallRefused(_describe_obstacles(targets, obstacles)) from None
         raise
     finally:
         finished.set()
@@ -75,7 +73,7 @@ def monitor_connection_loss(
     have happened.
     """
     finished = threading.Event()
-    obstacles: list[ServerCallFailed] = []
+    obstacles: list[FailureDiagnosis] = []
 
     def monitor() -> None:
         has_printed = is_lost = False
@@ -92,17 +90,15 @@ def monitor_connection_loss(
                     continue
                 lost_s = now_s
             seen, pause_s = since_s, NOTICE_DELAY_S
-            diagnoses = [(target, diagnose_connection(target)) for target in targets]
-            is_lost = all(one.cause for _, one in diagnoses)
+            diagnoses = [diagnose_connection(target) for target in targets]
+            is_lost = all(one.cause for one in diagnoses)
             if not has_printed and (is_lost or servers.retry_reason):
                 has_printed = True
                 _print_waiting(targets)
-            if any(one.cause == NO_RESPONSE_TEXT for _, one in diagnoses):
+            if any(one.cause == NO_RESPONSE_TEXT for one in diagnoses):
                 lost_s = now_s  # it may only be busy
             if is_lost and now_s - lost_s > RESTART_GRACE_S:
-                obstacles[:] = [
-                    ServerCallFailed(to, one.cause, one.remedy) for to, one in diagnoses
-                ]
+                obstacles[:] = diagnoses
                 servers.interrupt()
 
     threading.Thread(target=monitor, daemon=True).start()
@@ -111,12 +107,17 @@ def monitor_connection_loss(
     except Error as error:
         if not obstacles:
             raise
-        reason = "; ".join(one.format_message() for one in obstacles)
+        reason = _describe_obstacles(targets, obstacles)
         if isinstance(error, OutcomeUnknown | TransactionLost):
             reason = f"{str(error).partition(':')[0]}: {reason}"
         raise CallRefused(reason) from None
     finally:
         finished.set()
+
+
+def _describe_obstacles(targets: Sequence[ServerTarget], diagnoses: list[FailureDiagnosis]) -> str:
+    pairs = zip(targets, diagnoses, strict=True)
+    return "; ".join(ServerCallFailed(to, one.cause, one.remedy).message for to, one in pairs)
 
 
 def _print_waiting(targets: Sequence[ServerTarget]) -> None:

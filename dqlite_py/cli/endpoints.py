@@ -6,7 +6,7 @@ import re
 import ssl
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import wraps
 from getpass import GetPassWarning
@@ -27,6 +27,7 @@ from dqlite_py.system.tls.authority import (
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
 
 if TYPE_CHECKING:
+    from dqlite_py.client.settings import Settings
     from dqlite_py.client.transport import Transport
 
 # --- targets: plaintext, or TLS as with etcdctl's flags -------------------------------------------
@@ -266,6 +267,14 @@ def current_credentials() -> tuple[str, str] | None:
     """Return the user name and password from the running command's ``--user``, if given."""
     context = click.get_current_context(silent=True)
     return None if context is None else context.meta.get(CREDENTIALS_KEY)
+
+
+def driver_settings(addresses: Iterable[str], **settings: Any) -> Settings:
+    """Return settings for the SQL driver, with the running command's ``--user``."""
+    from dqlite_py.client.settings import Settings
+
+    user, password = current_credentials() or ("", "")
+    return Settings(addresses=tuple(addresses), user=user, password=password, **settings)
 
 
 def parse_endpoints(text: str, tls: ClientTlsOptions = NO_TLS) -> list[ServerTarget]:

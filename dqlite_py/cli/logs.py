@@ -186,15 +186,9 @@ class NonBlockingLogHandler(logging.Handler):
     def _report_dropped(self) -> None:
         """Log the number of dropped lines, once the queue has capacity again."""
         if self._dropped and self._queued_bytes <= MAX_QUEUED_BYTES // 2:
-            record = logging.makeLogRecord(
-                {
-                    "name": __name__,
-                    "levelno": logging.WARNING,
-                    "levelname": "WARNING",
-                    "msg": "log lines were dropped: they could not be written",
-                    "lines": self._dropped,
-                }
-            )
+            message = "log lines were dropped: they could not be written"
+            record = logging.LogRecord(__name__, logging.WARNING, "", 0, message, (), None)
+            record.lines = self._dropped
             if self._write_or_queue(self.format(record), self._dropped):
                 self._dropped = 0
 
@@ -218,9 +212,8 @@ class NonBlockingLogHandler(logging.Handler):
             return True
         if self._is_terminal or len(line) > select.PIPE_BUF:
             return False
-        return bool(
-            self._writable_poll.poll(0)
-        )  # also true if the reader is gone; the write then fails
+        # Also true if the reader is gone; the write then fails.
+        return bool(self._writable_poll.poll(0))
 
     # --- without the lock -------------------------------------------------------------------------
     def _write(self, line: bytes) -> bool:

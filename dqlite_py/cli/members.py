@@ -12,7 +12,6 @@ from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE
 from dqlite_py.cli.endpoints import (
     CallRefused,
     ClientTlsOptions,
-    ServerTarget,
     endpoint_options,
     parse_endpoints,
 )
@@ -67,7 +66,7 @@ def add_command(
             )
     # A change is never retried on another endpoint, because it may have succeeded without a
     # response. So send it to the server that has just responded.
-    response = _call_cluster(
+    response = call_once(
         target, rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
     )
     flags = server_flags_for(name, response)
@@ -83,7 +82,6 @@ def add_command(
         f"with an empty data directory, its own {own}, and the TOKEN that `dqlite-py token "
         "--data-dir DIR` prints on the machine of a member, DIR being that member's. Once it has "
         f"caught up it becomes a voter {vote}.",
-        output,
     )
 
 
@@ -97,12 +95,12 @@ def update_command(
     """Tell the others where they reach a member from now on."""
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
     urls = _urls(peer_urls)
-    response = _call_cluster(target, rpc_pb2.MemberUpdateRequest(ID=entry.ID, peerURLs=urls))
-    _print(response.members, output)
-    _explain(
+    response = call_once(target, rpc_pb2.MemberUpdateRequest(ID=entry.ID, peerURLs=urls))
+    _print(
+        response.members,
+        output,
         f"The others reach {_name(entry)} at {','.join(urls)} from now on: its server has to "
         "listen there (--listen-peer-urls).",
-        output,
     )
 
 
@@ -115,12 +113,12 @@ def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: s
     Its server stops, and its data directory becomes unusable.
     """
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
-    response = _call_cluster(target, rpc_pb2.MemberRemoveRequest(ID=entry.ID))
-    _print(response.members, output)
-    _explain(
+    response = call_once(target, rpc_pb2.MemberRemoveRequest(ID=entry.ID))
+    _print(
+        response.members,
+        output,
         f"{_name(entry)} is removed: its server stops, and can join again with an empty data "
         f"directory only. {describe_fault_tolerance(response.members)}",
-        output,
     )
 
 
@@ -133,18 +131,9 @@ def promote_command(member: str, endpoints: str, tls: ClientTlsOptions, output: 
     Members that were added without --learner become voters by themselves once they have caught up.
     """
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
-    response = _call_cluster(target, rpc_pb2.MemberPromoteRequest(ID=entry.ID))
-    _print(response.members, output)
-    _explain(
-        f"{_name(entry)} votes from now on. {describe_fault_tolerance(response.members)}", output
-    )
-
-
-def _call_cluster(target: ServerTarget, request: Any) -> Any:
-    """Send a request to the method of etcd's Cluster service that its type is named after."""
-    method = type(request).__name__.removesuffix("Request")
-    response_type = getattr(rpc_pb2, f"{method}Response")
-    return call_once(target, f"/etcdserverpb.Cluster/{method}", request, response_type)
+    response = call_once(target, rpc_pb2.MemberPromoteRequest(ID=entry.ID))
+    tolerance = describe_fault_tolerance(response.members)
+    _print(response.members, output, f"{_name(entry)} votes from now on. {tolerance}")
 
 
 def membership_role(member: rpc_pb2.Member) -> str:
@@ -220,28 +209,28 @@ def _name(member: rpc_pb2.Member) -> str:
     return printable(member.name) or f"{member.ID:x}"
 
 
-def _explain(text: str, output: str) -> None:
-    """Print an explanatory paragraph, unless the output is JSON."""
-    if output != "json":
-        click.echo(f"\n{click.wrap_text(text, WRAP_COLUMNS)}")
+def _explain(text: str) -> None:
+    click.echo(f"\n{click.wrap_text(text, WRAP_COLUMNS)}")
 
 
-def _print(members: Sequence[rpc_pb2.Member], output: str) -> None:
+def _print(members: Sequence[rpc_pb2.Member], output: str, explanation: str = "") -> None:
+    """Print the members and, unless the output is JSON, an explanatory paragraph."""
     if output == "json":
         print_rows([member_row(one) for one in members], output)
         return
-    print_table(
-        [
-            {
-                "name": printable(one.name) or "-",
-                "id": f"{one.ID:x}",
-                "role": membership_role(one),
-                "client_urls": list(one.clientURLs) or ("-" if one.isWitness else "not started"),
-                "peer_urls": list(one.peerURLs),
-            }
-            for one in sorted(members, key=lambda one: str(one.name))
-        ]
-    )
+    print_table([_table_row(member) for member in sorted(members, key=lambda one: str(one.name))])
+    if explanation:
+        _explain(explanation)
+
+
+def _table_row(member: rpc_pb2.Member) -> dict[str, Any]:
+    return {
+        "name": printable(member.name) or "-",
+        "id": f"{member.ID:x}",
+        "role": membership_role(member),
+        "client_urls": list(member.clientURLs) or ("-" if member.isWitness else "not started"),
+        "peer_urls": list(member.peerURLs),
+    }
 
 
 # --- dqlite-py leader -----------------------------------------------------------------------------
@@ -264,12 +253,7 @@ def move_leader_command(
     if leading is None:
         raise CallRefused(f"there is no leader that can be reached: {RUN_STATUS_ADVICE}")
     target = best_successor(view, leading.member_id) if wanted is None else wanted
-    call_once(
-        leading.target,
-        "/etcdserverpb.Maintenance/MoveLeader",
-        rpc_pb2.MoveLeaderRequest(targetID=target),
-        rpc_pb2.MoveLeaderResponse,
-    )
+    call_once(leading.target, rpc_pb2.MoveLeaderRequest(targetID=target))
     if output == "json":
         print_rows([{"from": f"{leading.member_id:x}", "to": f"{target:x}"}], output)
     else:

@@ -16,12 +16,12 @@ COLUMN_GAP: Final = 2  # in spaces
 WRAPPED_INDENT: Final = 2  # of a column that is moved below its row
 
 
-def print_rows(rows: Sequence[dict[str, Any]], output: str) -> None:
-    """Print ``rows``, which all have the same keys, in the format ``table`` or ``json``."""
+def print_rows(rows: Sequence[dict[str, Any]], output: str, optional: Collection[str] = ()) -> None:
+    """Print ``rows`` in the format ``json``, or ``table`` as ``print_table`` does."""
     if output == "json":
         click.echo(json.dumps(list(rows), indent=2))
     else:
-        print_table(rows)
+        print_table(rows, optional=optional)
 
 
 def print_table(rows: Sequence[Mapping[str, Any]], *, optional: Collection[str] = ()) -> None:

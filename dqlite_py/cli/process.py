@@ -126,7 +126,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     open_files.raise_limit()
     memory.configure_malloc()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
-    process = ServerProcess(config, SystemdNotifier(os.environ), reload, _tune_gc_after_start)
+    process = ServerProcess(config, reload)
     process.install_signal_handlers()
     background = (
         process.notify_systemd_forever(),
@@ -194,7 +194,7 @@ def reload_settings(given: Mapping[str, Any], path: str | None, before: Mapping[
     )
 
 
-def _tune_gc_after_start(_server: Server) -> None:
+def _tune_gc_after_start() -> None:
     """Freeze the objects that startup created, and make garbage collections less frequent."""
     gc.collect()
     gc.freeze()
@@ -230,19 +230,12 @@ START_TIMEOUT_EXTENSION_US = 60_000_000
 class ServerProcess:
     """Connects a server to signals and systemd. SIGTERM sets ``stop``; SIGHUP calls ``reload``."""
 
-    def __init__(
-        self,
-        config: ServerConfig,
-        manager: SystemdNotifier,
-        reload: Callable[[], None],
-        opened: Callable[[Server], None],
-    ) -> None:
+    def __init__(self, config: ServerConfig, reload: Callable[[], None]) -> None:
         self.stop = asyncio.Event()
         self.host = HostProgram(self._on_opened, self._on_ready)
         self._config = config
-        self._manager = manager
+        self._manager = SystemdNotifier(os.environ)
         self._reload = reload
-        self._opened_callback = opened
         self._server: Server | None = None
         self._is_ready = False
         self._had_terminal = os.isatty(0)
@@ -301,7 +294,7 @@ class ServerProcess:
 
     def _on_opened(self, server: Server) -> None:
         self._server = server
-        self._opened_callback(server)
+        _tune_gc_after_start()
 
     def _on_ready(self) -> None:
         self._is_ready = True

@@ -101,10 +101,8 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
             is_new = directory.has_file(CERTIFICATES_PENDING_FILE) or not directory.has_file(
                 CA_FILE
             )
-            can_wait = (
-                error.failure is EnrollmentFailure.UNREACHABLE and is_new and not machine.has_data
-            )
-            if not (may_defer and can_wait):
+            is_unreachable = error.failure is EnrollmentFailure.UNREACHABLE
+            if not (may_defer and is_unreachable and is_new and not machine.has_data):
                 raise
             replace_files(
                 {directory.path(CERTIFICATES_PENDING_FILE): json.dumps(arguments).encode()}

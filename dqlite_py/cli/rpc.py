@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import grpc
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.cli.diagnosis import diagnose_error
 from dqlite_py.cli.endpoints import CallRefused, ServerTarget, current_credentials, parse_member_id
@@ -16,10 +17,20 @@ from dqlite_py.pb import rpc_pb2
 from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON
 from dqlite_py.system.escaping import printable
 
-Response = TypeVar("Response", bound=Message)
-
 CALL_TIMEOUT_S = 5.0
-AUTHENTICATE_METHOD = "/etcdserverpb.Auth/Authenticate"
+
+
+def bind_method(make_stub: Callable[..., Any], request: Message) -> Any:
+    """Return a stub for the gRPC method that the type of ``request`` is named after.
+
+    ``make_stub`` is a method of a channel, such as ``unary_unary``.
+    """
+    name = request.DESCRIPTOR.name.removesuffix("Request")
+    services: Any = request.DESCRIPTOR.file.services_by_name.values()
+    (service,) = (service for service in services if name in service.methods_by_name)
+    response_type = GetMessageClass(service.methods_by_name[name].output_type)
+    path = f"/{service.full_name}/{name}"
+    return make_stub(path, type(request).SerializeToString, response_type.FromString)
 
 
 class ServerCallFailed(CallRefused):
@@ -47,7 +58,6 @@ class ServerConnection:
     def __init__(self, target: ServerTarget) -> None:
         self.target = target
         self._user = current_credentials()
-        self._channel: grpc.Channel | None = None
         self._metadata: tuple[tuple[str, str], ...] = ()
 
     def __enter__(self) -> ServerConnection:
@@ -55,36 +65,22 @@ class ServerConnection:
         return self
 
     def __exit__(self, *_: object) -> None:
-        assert self._channel is not None
         self._channel.close()
 
-    def call(
-        self,
-        method: str,
-        request: Message,
-        response_type: type[Response],
-        timeout_s: float = CALL_TIMEOUT_S,
-    ) -> Response:
-        """Make a unary call to ``method`` (``/package.Service/Name``), logging in first if needed.
+    def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+        """Make the unary call that ``request`` belongs to, logging in first if needed.
 
         Raises ServerCallFailed with the server's message, or with the reason why it is unreachable.
         """
         try:
             self._log_in(timeout_s)
-            return self._call(method, request, response_type, timeout_s)
+            return self._call(request, timeout_s)
         except grpc.RpcError as error:
             raise _call_error(error, self.target) from None
 
-    def call_streaming(
-        self, method: str, request: Message, response_type: type[Response]
-    ) -> Iterator[Response]:
+    def call_streaming(self, request: Message) -> Iterator[Any]:
         """Yield the responses of a server-streaming call, without a timeout. Raises as ``call``."""
-        assert self._channel is not None
-        stub = self._channel.unary_stream(
-            method,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=response_type.FromString,
-        )
+        stub = bind_method(self._channel.unary_stream, request)
         try:
             self._log_in(CALL_TIMEOUT_S)
             yield from stub(request, metadata=self._metadata)
@@ -94,35 +90,17 @@ class ServerConnection:
     def _log_in(self, timeout_s: float) -> None:
         if self._user is not None and not self._metadata:
             login = rpc_pb2.AuthenticateRequest(name=self._user[0], password=self._user[1])
-            response = self._call(
-                AUTHENTICATE_METHOD, login, rpc_pb2.AuthenticateResponse, timeout_s
-            )
-            self._metadata = (("token", response.token),)
+            self._metadata = (("token", self._call(login, timeout_s).token),)
 
-    def _call(
-        self, method: str, request: Message, response_type: type[Response], timeout_s: float
-    ) -> Response:
-        assert self._channel is not None
-        stub = self._channel.unary_unary(
-            method,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=response_type.FromString,
-        )
-        response = stub(request, timeout=timeout_s, metadata=self._metadata)
-        assert isinstance(response, response_type), type(response)
-        return response
+    def _call(self, request: Message, timeout_s: float) -> Any:
+        stub = bind_method(self._channel.unary_unary, request)
+        return stub(request, timeout=timeout_s, metadata=self._metadata)
 
 
-def call_once(
-    target: ServerTarget,
-    method: str,
-    request: Message,
-    response_type: type[Response],
-    timeout_s: float = CALL_TIMEOUT_S,
-) -> Response:
+def call_once(target: ServerTarget, request: Message) -> Any:
     """Make one unary call on a new connection to ``target``. Raises ServerCallFailed."""
     with ServerConnection(target) as server:
-        return server.call(method, request, response_type, timeout_s)
+        return server.call(request)
 
 
 def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
@@ -136,9 +114,7 @@ def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
     return ServerCallFailed(target, diagnosis.cause, diagnosis.remedy, is_unimplemented=unknown)
 
 
-def call_first_available(
-    targets: list[ServerTarget], method: str, request: Message, response_type: type[Response]
-) -> tuple[ServerTarget, Response]:
+def call_first_available(targets: list[ServerTarget], request: Message) -> tuple[ServerTarget, Any]:
     """Call ``targets`` in order, and return the first that succeeds, with its response.
 
     Use this only for idempotent requests. If all fail, raises CallRefused, and prefers a server's
@@ -147,7 +123,7 @@ def call_first_available(
     refused: CallRefused | None = None
     for target in targets:
         try:
-            return target, call_once(target, method, request, response_type)
+            return target, call_once(target, request)
         except CallRefused as error:
             is_down = (
                 isinstance(error, ServerCallFailed) and error.cause == CONNECTION_REFUSED_REASON
@@ -159,12 +135,7 @@ def call_first_available(
 
 def fetch_members(targets: list[ServerTarget]) -> tuple[ServerTarget, list[rpc_pb2.Member]]:
     """Return the server that responded, and its linearizable member list sorted by id."""
-    target, response = call_first_available(
-        targets,
-        "/etcdserverpb.Cluster/MemberList",
-        rpc_pb2.MemberListRequest(linearizable=True),
-        rpc_pb2.MemberListResponse,
-    )
+    target, response = call_first_available(targets, rpc_pb2.MemberListRequest(linearizable=True))
     return target, sorted(response.members, key=lambda member: member.ID)
 
 

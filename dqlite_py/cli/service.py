@@ -11,8 +11,9 @@ from pathlib import Path
 import click
 
 import dqlite_py
+from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.go_flags import known_flags
-from dqlite_py.cli.snapshot_options import REVISION_OPTION, TIMELINE_OPTION, UNTIL_OPTION
+from dqlite_py.cli.snapshot_options import recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingGroup, closest_match
 
 # install.sh is at the root of a checkout, or inside the installed package.
@@ -93,9 +94,7 @@ def reset(**options: str | None) -> None:
 
 @command.command()
 @click.argument("path")
-@UNTIL_OPTION
-@REVISION_OPTION
-@TIMELINE_OPTION
+@recovery_target_options
 @click.option("--identity", metavar="FILE", help="The age private key of encrypted backups.")
 @click.option(
     "--bump-revision",
@@ -103,14 +102,7 @@ def reset(**options: str | None) -> None:
     help="Add N to the revision and compact, so that Kubernetes' watchers list again.",
 )
 @_IGNORE
-def restore(
-    path: str,
-    until: float | None,
-    revision: int | None,
-    timeline: int | None,
-    identity: str | None,
-    **options: str | None,
-) -> None:
+def restore(path: str, point: RecoveryTarget, identity: str | None, **options: str | None) -> None:
     """Roll the cluster back to a backup, keeping the current data aside. Needs root.
 
     PATH is a snapshot file, a backup directory or s3://BUCKET/PREFIX. Stop the other servers first;
@@ -119,12 +111,12 @@ def restore(
     from dqlite_py.cli import service_recovery  # it imports the whole server
 
     is_local = "://" not in path
-    if until is not None:  # with an offset, because the service may have another time zone
-        options["restore_until"] = datetime.fromtimestamp(until, UTC).isoformat()
-    if revision is not None:
-        options["restore_revision"] = str(revision)
-    if timeline is not None:
-        options["restore_timeline"] = f"{timeline:x}"
+    if point.unix_s is not None:  # with an offset, because the service may have another time zone
+        options["restore_until"] = datetime.fromtimestamp(point.unix_s, UTC).isoformat()
+    if point.revision is not None:
+        options["restore_revision"] = str(point.revision)
+    if point.timeline is not None:
+        options["restore_timeline"] = f"{point.timeline:x}"
     options["restore_identity"] = identity and _existing(identity)
     options["mark_compacted"] = options["bump_revision"] and "true"
     source = _existing(path) if is_local else path

@@ -22,18 +22,12 @@ from dqlite_py.backup.inventory import (
     UnreadableSnapshot,
     format_time,
 )
+from dqlite_py.backup.manifest import SnapshotManifest, SnapshotOrigin
 from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import write_snapshot_at
-from dqlite_py.backup.snapshot_file import (
-    SnapshotFileReader,
-    SnapshotManifest,
-    SnapshotOrigin,
-    SnapshotRefused,
-    SnapshotSummary,
-)
-from dqlite_py.backup.targets import RecoveryTarget as RecoveryTarget
-from dqlite_py.backup.targets import choose_timeline
-from dqlite_py.backup.verify import verify_backups as verify_backups
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary
+from dqlite_py.backup.targets import RecoveryTarget, choose_timeline
+from dqlite_py.backup.verify import verify_backups
 from dqlite_py.cli.endpoints import (
     CallRefused,
     ClientTlsOptions,
@@ -48,9 +42,8 @@ from dqlite_py.cli.snapshot_options import (
     IDENTITY_OPTION,
     OUTPUT_OPTION,
     RECIPIENT_OPTION,
-    REVISION_OPTION,
     TIMELINE_OPTION,
-    UNTIL_OPTION,
+    recovery_target_options,
     resolve_snapshot_path,
     warn,
 )
@@ -61,10 +54,7 @@ from dqlite_py.pb import admin_pb2
 from dqlite_py.system.escaping import printable
 
 ON_DEMAND_PREFIX: Final = "on-demand"  # k3s's name for a snapshot that no schedule saved
-OFFLINE_MEMBER_NAME: Final = (
-    "offline"  # replaces the member name in the file name of an offline snapshot
-)
-SNAPSHOT_METHOD: Final = "/dqlite.v1.Admin/Snapshot"
+OFFLINE_MEMBER_NAME: Final = "offline"  # replaces the member name in an offline snapshot's name
 DEFAULT_RETENTION: Final = 5
 PROGRESS_INTERVAL_S: Final = 0.2
 _OPTIONAL_COLUMNS: Final = ("stale", "encrypted", "problem")  # in a table, only if a row has one
@@ -159,8 +149,7 @@ def _save_from(
 ) -> tuple[str, SnapshotManifest]:
     """Store one server's snapshot, and return its path. Raises CallRefused or SnapshotRefused."""
     with ServerConnection(target) as server:
-        request, response_type = admin_pb2.SnapshotRequest(), admin_pb2.SnapshotResponse
-        responses = server.call_streaming(SNAPSHOT_METHOD, request, response_type)
+        responses = server.call_streaming(admin_pb2.SnapshotRequest())
         first = next(responses)
         path = path or _new_path(directory, name, first.member, recipients)
         chunks = _with_progress(response.data for response in responses)
@@ -190,18 +179,14 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 @command.command("rewind")
 @click.argument("path")
-@UNTIL_OPTION
-@REVISION_OPTION
-@TIMELINE_OPTION
+@recovery_target_options
 @DIRECTORY_OPTION
 @IDENTITY_OPTION
 @RECIPIENT_OPTION
 @OUTPUT_OPTION
 def rewind_command(
     path: str,
-    until: float | None,
-    revision: int | None,
-    timeline: int | None,
+    point: RecoveryTarget,
     directory: str,
     identities: AgeIdentities,
     recipients: AgeRecipients,
@@ -217,9 +202,8 @@ def rewind_command(
     _require_writable(path, recipients)
     if os.path.isdir(path):
         raise click.UsageError(f"{path} is a directory: PATH is the new file, --dir the backups")
-    target = RecoveryTarget(until, revision, timeline)
     manifest = write_snapshot_at(
-        directory, target, path, warn=warn, identities=identities, recipients=recipients
+        directory, point, path, warn=warn, identities=identities, recipients=recipients
     )
     _print_written(path, manifest, recipients, output)
 
@@ -241,15 +225,10 @@ def _row(path: str, size_bytes: int, summary: SnapshotSummary, problem: str = ""
     }
 
 
-def _summary(manifest: SnapshotManifest, *, is_encrypted: bool) -> SnapshotSummary:
-    names = tuple(database.name for database in manifest.databases)
-    return SnapshotSummary(manifest.origin, manifest.revision, names, is_encrypted)
-
-
 def _print_written(
     path: str, manifest: SnapshotManifest, recipients: AgeRecipients, output: str
 ) -> None:
-    summary = _summary(manifest, is_encrypted=bool(recipients))
+    summary = SnapshotSummary.from_manifest(manifest, is_encrypted=bool(recipients))
     _print([_row(path, storage.file_size(path), summary)], output)
     if manifest.origin.stale:
         warn(
@@ -335,12 +314,10 @@ def _listing_row(item: ListedSnapshot | UnreadableSnapshot, *, verify: bool) -> 
 
 def _print_windows(inventory: BackupInventory, output: str) -> None:
     rows = _window_rows(inventory)
-    if output == "json":
-        print_rows(rows, output)
-    elif any(row["parent"] for row in rows):
-        print_table(rows, optional=("base", *_INDEX_COLUMNS))
+    if any(row["parent"] for row in rows):
+        print_rows(rows, output, ("base", *_INDEX_COLUMNS))
     else:
-        print_table(rows, optional=("base", *_INDEX_COLUMNS[1:], "parent", "branch_index"))
+        print_rows(rows, output, ("base", *_INDEX_COLUMNS[1:], "parent", "branch_index"))
 
 
 def _window_rows(inventory: BackupInventory) -> list[OutputRow]:
@@ -408,7 +385,7 @@ def status_command(path: str, directory: str, identities: AgeIdentities, output:
     with SnapshotFileReader(path, identities) as opened:
         opened.verify()
         manifest = opened.manifest
-        summary = _summary(manifest, is_encrypted=opened.is_encrypted)
+        summary = SnapshotSummary.from_manifest(manifest, is_encrypted=opened.is_encrypted)
     row = _row(path, storage.file_size(path), summary)
     del row["problem"]
     row |= {

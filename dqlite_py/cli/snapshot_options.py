@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -11,7 +13,7 @@ from click.core import ParameterSource
 from dqlite_py.backup import s3
 from dqlite_py.backup.encryption import AgeRecipients, load_identities, parse_recipients
 from dqlite_py.backup.snapshot_file import SnapshotRefused
-from dqlite_py.backup.targets import parse_time
+from dqlite_py.backup.targets import RecoveryTarget, parse_time
 from dqlite_py.system.escaping import printable
 
 DIRECTORY_OPTION = click.option(
@@ -53,13 +55,13 @@ RECIPIENT_OPTION = click.option(
     callback=lambda _context, _parameter, values: _recipients(values),
     help="Encrypt the snapshot to this age public key, or to the keys in this file.",
 )
-UNTIL_OPTION = click.option(
+_UNTIL_OPTION = click.option(
     "--until",
     metavar="TIME",
     callback=lambda _context, _parameter, text: _time(text),
     help="Recover this time, such as '2026-06-01 14:02'; local unless it has an offset.",
 )
-REVISION_OPTION = click.option(
+_REVISION_OPTION = click.option(
     "--revision", type=click.IntRange(1), help="Recover this revision of etcd's keys."
 )
 TIMELINE_OPTION = click.option(
@@ -70,8 +72,20 @@ TIMELINE_OPTION = click.option(
 )
 
 
+def recovery_target_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Decorate a command with --until, --revision and --timeline, passed together as ``point``."""
+
+    @wraps(function)
+    def with_point(
+        until: float | None, revision: int | None, timeline: int | None, **others: Any
+    ) -> None:
+        function(point=RecoveryTarget(until, revision, timeline), **others)
+
+    return _UNTIL_OPTION(_REVISION_OPTION(TIMELINE_OPTION(with_point)))
+
+
 def _recipients(values: Sequence[str]) -> AgeRecipients:
-    return AgeRecipients(tuple(key for value in values for key in parse_recipients(value).keys))
+    return AgeRecipients(key for value in values for key in parse_recipients(value))
 
 
 def _time(text: str | None) -> float | None:

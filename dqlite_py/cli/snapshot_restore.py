@@ -18,36 +18,33 @@ from dqlite_py.backup.restore import (
     RevisionBump,
     restore_data_dir,
 )
-from dqlite_py.backup.rewind import RecoveryTarget as RecoveryTarget
 from dqlite_py.backup.snapshot_file import (
     SavedDatabase,
     SnapshotFileReader,
     SnapshotRefused,
     open_immutable,
 )
+from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.connection_monitor import monitor_first_connection
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import (
     ClientTlsOptions,
     ServerTarget,
     connection_options,
-    current_credentials,
+    driver_settings,
     parse_endpoints,
 )
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
-    REVISION_OPTION,
-    TIMELINE_OPTION,
-    UNTIL_OPTION,
+    recovery_target_options,
     resolve_snapshot_path,
     warn,
 )
 from dqlite_py.client import Connection, Error, admin
 from dqlite_py.client.session import open_session
-from dqlite_py.client.settings import Settings
 from dqlite_py.client.transport import run_blocking
-from dqlite_py.cluster.first_start import create_single_member_cluster as founding
+from dqlite_py.cluster.first_start import create_single_member_cluster
 from dqlite_py.config import load
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.sqlite.user import change_log
@@ -82,9 +79,7 @@ _USER_OBJECTS: Final = "SELECT 1 FROM sqlite_schema WHERE tbl_name NOT GLOB '_dq
 @click.option("--mark-compacted", is_flag=True, help="Make the old cluster's watchers list again.")
 @click.option("--database", default="", metavar="NAME", help="Put this SQL database back instead.")
 @click.option("--as", "target", default="", metavar="NAME", help="Put it under a new name.")
-@UNTIL_OPTION
-@REVISION_OPTION
-@TIMELINE_OPTION
+@recovery_target_options
 @IDENTITY_OPTION
 @DIRECTORY_OPTION
 @connection_options
@@ -98,6 +93,7 @@ def restore_command(
     tls: ClientTlsOptions,
     bump_revision: int,
     mark_compacted: bool,
+    point: RecoveryTarget,
     **options: Any,
 ) -> None:
     """Restore a cluster, or one SQL database, from a backup.
@@ -113,7 +109,6 @@ def restore_command(
             "pass --data-dir DIR to create a new cluster, or --database NAME to restore one SQL "
             "database into the running cluster"
         )
-    point = RecoveryTarget(*(options.pop(name) for name in ("until", "revision", "timeline")))
     backup = RestoreSource(
         resolve_snapshot_path(path, directory), point, options.pop("identities"), warn
     )
@@ -137,7 +132,7 @@ def _restore_cluster(
     names["initial-advertise-peer-urls"] = names.pop("peer-urls", "")
     config = load({**names, "data-dir": data_dir}, {}, {})
     with as_owner_of(config.member.data_dir):
-        beginning = founding(config, secrets.token_bytes)
+        beginning = create_single_member_cluster(config, secrets.token_bytes)
         restore_data_dir(backup, config.member.data_dir, OsDisk(), beginning, revisions)
     click.echo(
         f"{printable(data_dir)} is the first member's of a new cluster. It is started by\n\n"
@@ -185,14 +180,8 @@ def _restore_database(
 
 def _connect(database: str, targets: Sequence[ServerTarget]) -> Connection:
     by_address = {str(target): target for target in targets}
-    user, password = current_credentials() or ("", "")
-    settings = Settings(
-        addresses=tuple(by_address),
-        database=database,
-        user=user,
-        password=password,
-        timeout_s=CONNECT_TIMEOUT_S,
-        autocommit=True,
+    settings = driver_settings(
+        by_address, database=database, timeout_s=CONNECT_TIMEOUT_S, autocommit=True
     )
     return Connection(
         open_session(settings, lambda address: by_address[address].driver_transport())

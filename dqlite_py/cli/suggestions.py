@@ -1,4 +1,4 @@
-""" "Did you mean" suggestions for mistyped commands and options."""
+"""Suggestions of the form "Did you mean ...?" for mistyped commands and options."""
 
 from __future__ import annotations
 
@@ -32,13 +32,17 @@ OPTION_ALIASES: Final = {
     "w": "--output",
     "write-out": "--output",
 }
-EQUIVALENT_OPTIONS: Final = {
-    "--mode": "--output",
-    "--output": "--mode",
-}  # commands differ in which they have
-SUBCOMMAND_OPTIONS: Final = frozenset(  # etcdctl also accepts these before the subcommand
-    ["--cacert", "--cert", "--endpoints", "--insecure-skip-tls-verify", "--key", "--user"]
-)
+# Commands differ in which of these they have.
+EQUIVALENT_OPTIONS: Final = {"--mode": "--output", "--output": "--mode"}
+# etcdctl also accepts these before the subcommand.
+SUBCOMMAND_OPTIONS: Final = {
+    "--cacert",
+    "--cert",
+    "--endpoints",
+    "--insecure-skip-tls-verify",
+    "--key",
+    "--user",
+}
 SUBCOMMAND_ALIASES: Final = {
     "check": "status",
     "create": "save",
@@ -85,25 +89,10 @@ SQLITE3_DOT_ALIASES: Final = {  # commands of sqlite3's shell, and their equival
     ".save": ".backup",
     ".separator": ".import",
 }
-ETCDCTL_COMMANDS: Final = frozenset(
-    [
-        "alarm",
-        "auth",
-        "compaction",
-        "defrag",
-        "del",
-        "elect",
-        "get",
-        "lease",
-        "lock",
-        "put",
-        "role",
-        "snapshot",
-        "txn",
-        "user",
-        "watch",
-    ]
-)
+ETCDCTL_COMMANDS: Final = {
+    "alarm", "auth", "compaction", "defrag", "del", "elect", "get", "lease", "lock", "put", "role",
+    "snapshot", "txn", "user", "watch",
+}  # fmt: skip
 
 
 def closest_match(

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, RUN_STATUS_ADVICE, fetch_server_certificate
 from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, parse_endpoints
@@ -14,13 +14,10 @@ from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, client_addresses
 
-T = TypeVar("T")
 R = TypeVar("R")
 
 MAX_PARALLEL_QUERIES: Final = 16
-MAX_DISCOVERY_ROUNDS: Final = (
-    3  # each round can discover members that the previous one did not list
-)
+MAX_DISCOVERY_ROUNDS: Final = 3  # each can discover members that the previous one did not list
 ADVERTISE_ADVICE: Final = "restart it with --advertise-client-urls that clients reach"
 
 
@@ -38,14 +35,9 @@ def survey_cluster(
 def refresh_survey(view: ClusterView, tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
     """Query the servers that responded again and, if ``all_members``, any new members too."""
     taken_s = time.monotonic()
-    queried = _in_parallel(
-        _requery_server,
-        [
-            (one, ServerConnection(one.target))
-            for one in view.reports
-            if isinstance(one.target, ServerTarget)
-        ],
-    )
+    known = [report for report in view.reports if isinstance(report.target, ServerTarget)]
+    connections = [ServerConnection(cast(ServerTarget, report.target)) for report in known]
+    queried = _in_parallel(_query_server, connections, known)
     view = _build_view(taken_s, [*queried, *view.unreachable])
     return _with_others(view, tls) if all_members else view
 
@@ -54,20 +46,17 @@ def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
     """Extend the view by the members that the responses list, transitively."""
     for _ in range(MAX_DISCOVERY_ROUNDS):
         others = [
-            (
-                member,
-                [
-                    ServerConnection(at)
-                    for url in member.clientURLs
-                    for at in parse_endpoints(url, tls)
-                ],
-            )
+            member
             for member in sorted(view.members, key=lambda one: str(one.name))
             if member.clientURLs and not view.report_of(member.ID) and not view.failure_of(member)
         ]
         if not others:
             break
-        queried = _in_parallel(_query_member, others)
+        connections = [
+            [ServerConnection(at) for url in member.clientURLs for at in parse_endpoints(url, tls)]
+            for member in others
+        ]
+        queried = _in_parallel(_query_member, others, connections)
         view = _build_view(view.taken_at_s, [*view.reports, *view.unreachable, *queried])
     return view
 
@@ -88,10 +77,10 @@ def _drop_port_advice(silence: UnreachableServer, listed: Collection[str]) -> Un
     return replace(silence, remedy="") if is_hanging else silence
 
 
-def _in_parallel(work: Callable[[T], R], items: Sequence[T]) -> list[R]:
-    """Map ``work`` over ``items`` in threads, so that a hanging server delays no other."""
+def _in_parallel(work: Callable[..., R], *arguments: Iterable[Any]) -> list[R]:
+    """Map ``work`` over ``arguments`` in threads, so that a hanging server delays no other."""
     with ThreadPoolExecutor(MAX_PARALLEL_QUERIES) as pool:
-        return list(pool.map(work, items))
+        return list(pool.map(work, *arguments))
 
 
 def _query_server(
@@ -100,11 +89,7 @@ def _query_server(
     target = connection.target
     try:
         with connection as server:
-            status = server.call(
-                "/etcdserverpb.Maintenance/Status",
-                rpc_pb2.StatusRequest(),
-                rpc_pb2.StatusResponse,
-            )
+            status = server.call(rpc_pb2.StatusRequest())
             members = _members(server)
             described = _describe(server)
     except ServerCallFailed as error:
@@ -131,17 +116,10 @@ def _server_certificate(target: ServerTarget) -> admin_pb2.DatedFile | None:
     )
 
 
-def _requery_server(
-    pair: tuple[ServerReport, ServerConnection],
-) -> ServerReport | UnreachableServer:
-    return _query_server(pair[1], pair[0])
-
-
 def _query_member(
-    pair: tuple[rpc_pb2.Member, Sequence[ServerConnection]],
+    member: rpc_pb2.Member, connections: Sequence[ServerConnection]
 ) -> ServerReport | UnreachableServer:
     """Query a member at the first of its client URLs that responds."""
-    member, connections = pair
     for connection in connections:
         result = _query_server(connection)
         if isinstance(result, ServerReport):
@@ -155,9 +133,7 @@ def _query_member(
 def _describe(server: ServerConnection) -> admin_pb2.DescribeResponse | None:
     """Return the response to Admin.Describe, or None if the server does not implement it."""
     try:
-        return server.call(
-            "/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest(), admin_pb2.DescribeResponse
-        )
+        return cast(admin_pb2.DescribeResponse, server.call(admin_pb2.DescribeRequest()))
     except ServerCallFailed as error:
         return None if error.is_unimplemented else admin_pb2.DescribeResponse()
 
@@ -165,11 +141,6 @@ def _describe(server: ServerConnection) -> admin_pb2.DescribeResponse | None:
 def _members(server: ServerConnection) -> tuple[rpc_pb2.Member, ...]:
     """Return a server's member list, or nothing if it refuses the request."""
     try:
-        response = server.call(
-            "/etcdserverpb.Cluster/MemberList",
-            rpc_pb2.MemberListRequest(linearizable=False),
-            rpc_pb2.MemberListResponse,
-        )
+        return tuple(server.call(rpc_pb2.MemberListRequest(linearizable=False)).members)
     except ServerCallFailed:
         return ()
-    return tuple(response.members)

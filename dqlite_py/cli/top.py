@@ -28,26 +28,16 @@ from dqlite_py.cli.endpoints import (
 from dqlite_py.cli.output import COLUMN_GAP, display_width, format_line
 from dqlite_py.cli.rpc import ServerCallFailed, call_first_available
 from dqlite_py.cli.suggestions import SuggestingCommand
-from dqlite_py.pb.admin_pb2 import OverviewRequest, OverviewResponse
+from dqlite_py.pb.admin_pb2 import OverviewRequest
 from dqlite_py.system.escaping import printable
 
-OVERVIEW_METHOD: Final = "/dqlite.v1.Admin/Overview"
 SPARKLINE_CHARACTERS: Final = "▁▂▃▄▅▆▇█"
 MAX_SPARKLINE_WIDTH: Final = 40
 MIN_SPARKLINE_WIDTH: Final = 8  # a narrower one is not drawn
-ENTER_SCREEN, CURSOR_HOME, CLEAR_BELOW, LEAVE_SCREEN = (
-    "\x1b[?1049h\x1b[?25l",
-    "\x1b[H",
-    "\x1b[J",
-    "\x1b[?25h\x1b[?1049l",
-)
-CLEAR_TO_LINE_END: Final = "\x1b[K"
-STYLE_PLAIN, STYLE_DIM, STYLE_HEALTHY, STYLE_PROBLEM = (
-    "",
-    "2",
-    "1;32",
-    "1;31",
-)  # SGR codes, ECMA-48 section 8.3.117
+ENTER_SCREEN, LEAVE_SCREEN = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
+CURSOR_HOME, CLEAR_BELOW, CLEAR_TO_LINE_END = "\x1b[H", "\x1b[J", "\x1b[K"
+# SGR codes, ECMA-48 section 8.3.117.
+STYLE_PLAIN, STYLE_DIM, STYLE_HEALTHY, STYLE_PROBLEM = "", "2", "1;32", "1;31"
 StyledLine = tuple[str, str]  # style and text
 
 
@@ -85,9 +75,7 @@ def command(once: bool, interval: float, endpoints: str, tls: ClientTlsOptions) 
 
 def _fetch_overview(targets: list[ServerTarget]) -> dict[str, Any]:
     try:
-        _, response = call_first_available(
-            targets, OVERVIEW_METHOD, OverviewRequest(), OverviewResponse
-        )
+        _, response = call_first_available(targets, OverviewRequest())
     except ServerCallFailed as error:
         if error.is_unimplemented:
             raise CallRefused(

@@ -28,7 +28,6 @@ from dqlite_py.transfer import (
     etcd_file,
     keyspace,
     kine,
-    kine_endpoints,
     kine_listing,
     kine_servers,
     kine_sqlite,
@@ -37,12 +36,14 @@ from dqlite_py.transfer import (
 from dqlite_py.transfer.bolt import BoltReader
 from dqlite_py.transfer.follower import WatchFollower
 from dqlite_py.transfer.keyspace import KeyspaceSummary, ProgressCallback
-from dqlite_py.transfer.kine_endpoints import ETCD_SCHEMES, SQLITE_SCHEMES, DatastoreTlsFiles
+from dqlite_py.transfer.kine_endpoints import (
+    ETCD_SCHEMES,
+    K3S_SERVER_DIR,
+    SQLITE_SCHEMES,
+    DatastoreTlsFiles,
+    sqlite_path,
+)
 
-SNAPSHOT_METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
-WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
-RANGE_METHOD: Final = "/etcdserverpb.KV/Range"
-TIME_TO_LIVE_METHOD: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
 RETRY_DELAY_S: Final = 1.0
 LIST_TIMEOUT_S: Final = 60.0  # for one page; kine counts all remaining keys for each
 _KINE_HAS_NO_SNAPSHOTS: Final = "snapshot is not supported"  # kine's error text
@@ -122,11 +123,11 @@ def _kine(
     if source.startswith(kine_servers.SCHEMES):
         return kine_servers.open_table(source, tls)
     if source.startswith(SQLITE_SCHEMES):
-        source = kine_endpoints.sqlite_path(source)
+        source = sqlite_path(source)
     elif "://" in source:  # only the scheme is repeated, because a password may follow
         raise click.ClickException(
             f"cannot read a {source.partition('://')[0]}:// datastore directly. While k3s is "
-            f"running, import from its socket: unix://{kine_endpoints.K3S_SERVER_DIR}/kine.sock"
+            f"running, import from its socket: unix://{K3S_SERVER_DIR}/kine.sock"
         )
     if any(tls):
         raise click.UsageError("the --datastore-* options do not apply to a SQLite file")
@@ -236,9 +237,7 @@ def _import_from_server(
 
 def _import_listing(target: ServerTarget, directory: str) -> KeyspaceSummary:
     with ServerConnection(target) as server:
-        list_keys = partial(
-            server.call, RANGE_METHOD, response_type=rpc_pb2.RangeResponse, timeout_s=LIST_TIMEOUT_S
-        )
+        list_keys = partial(server.call, timeout_s=LIST_TIMEOUT_S)
         path = kine_listing.download_keys(str(target), list_keys, directory)
     _warn(f"{target} is kine, which serves no snapshots: all keys are imported, but no history")
     return _import_table(kine_sqlite.open_table(path, directory), directory)
@@ -273,9 +272,8 @@ def _first_reachable(targets: list[ServerTarget]) -> ServerTarget:
 def _download_snapshot(target: ServerTarget, directory: str) -> str:
     """Download a server's snapshot to a new file in ``directory``, and return its path."""
     path = os.path.join(directory, "downloaded.db")
-    request = rpc_pb2.SnapshotRequest()
     with ServerConnection(target) as server, open(path, "wb") as file:
-        chunks = server.call_streaming(SNAPSHOT_METHOD, request, rpc_pb2.SnapshotResponse)
+        chunks = server.call_streaming(rpc_pb2.SnapshotRequest())
         first = next(chunks, rpc_pb2.SnapshotResponse())
         with _progress(len(first.blob) + first.remaining_bytes, "downloaded") as on_progress:
             for chunk in chain((first,), chunks):
@@ -298,9 +296,7 @@ def _follow(target: ServerTarget, follower: WatchFollower) -> None:
                 click.echo(f"{escape_controls(gone.format_message())}; trying again", err=True)
                 time.sleep(RETRY_DELAY_S)
     try:
-        newest = call_once(
-            target, RANGE_METHOD, rpc_pb2.RangeRequest(key=b"\0"), rpc_pb2.RangeResponse
-        )
+        newest = call_once(target, rpc_pb2.RangeRequest(key=b"\0"))
         _watch_until(target, follower, newest.header.revision)
     except ServerCallFailed:
         click.echo(
@@ -317,21 +313,16 @@ def _watch_until(target: ServerTarget, follower: WatchFollower, revision: int) -
             create = rpc_pb2.WatchCreateRequest(
                 key=b"\0", range_end=b"\0", start_revision=follower.revision + 1
             )
-            request = rpc_pb2.WatchRequest(create_request=create)
-            for response in server.call_streaming(WATCH_METHOD, request, rpc_pb2.WatchResponse):
+            for response in server.call_streaming(rpc_pb2.WatchRequest(create_request=create)):
                 if response.canceled:
                     raise click.ClickException(
                         f"{target} has compacted what comes after revision {follower.revision}: "
                         "begin anew"
                     )
                 for lease in follower.unknown_leases(response.events):
-                    ttl_request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease)
-                    ttl_response = server.call(
-                        TIME_TO_LIVE_METHOD, ttl_request, rpc_pb2.LeaseTimeToLiveResponse
-                    )
-                    # Otherwise it has expired, and its keys' deletions follow.
-                    if ttl_response.grantedTTL > 0:
-                        follower.add_lease(lease, ttl_response.grantedTTL)
+                    ttl_s = server.call(rpc_pb2.LeaseTimeToLiveRequest(ID=lease)).grantedTTL
+                    if ttl_s > 0:  # otherwise it has expired, and its keys' deletions follow
+                        follower.add_lease(lease, ttl_s)
                 if response.events:
                     follower.apply_events(response.events)
                 if follower.revision >= revision:

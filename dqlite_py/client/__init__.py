@@ -1,5 +1,4 @@
-"""The SQL driver: a PEP 249 (DB-API 2.0) interface to a cluster's databases, and an asyncio
-variant.
+"""The SQL driver: a PEP 249 (DB-API 2.0) interface to a cluster, and an asyncio variant.
 
     connection = dqlite_py.connect("dqlite://a,b,c/app")
 
@@ -11,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
 from sqlite3 import PARSE_COLNAMES, PARSE_DECLTYPES, register_adapter, register_converter
-from types import TracebackType
 from typing import Any, Final
 
 from dqlite_py.client.aio import AsyncConnection, AsyncCursor
@@ -134,14 +132,9 @@ class Connecting(Awaitable[AsyncConnection]):
         self._connection = await self._connect()
         return self._connection
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: Any) -> None:
         assert self._connection is not None
         try:
-            await self._connection.__aexit__(kind, error, trace)
+            await self._connection.__aexit__(*exception)
         finally:
             await self._connection.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
-from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 from dqlite_py.client.blob import AsyncBlob
@@ -96,12 +95,7 @@ class AsyncConnection(ConnectionProperties):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> Literal[False]:
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> Literal[False]:
         if kind is not None:
             await self.rollback()
             return False

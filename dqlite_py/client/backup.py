@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 from typing import Any
 
 from dqlite_py.client.exceptions import OperationalError
-from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.transport import BACKUP_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.client.failover import FailoverClient
+from dqlite_py.client.transport import BACKUP_RPC, CallFailed
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
 
@@ -24,15 +24,7 @@ async def download_database(
     written so far must then be discarded.
     """
     request = sql_pb2.BackupRequest(database=name)
-
-    async def attempt(
-        transport: Transport, metadata: CallMetadata, left_s: float
-    ) -> tuple[CallStream, Any]:
-        del left_s  # a download has no deadline
-        stream = await transport.open_server_stream(BACKUP_RPC, request, metadata)
-        return stream, await stream.receive()
-
-    stream, response = await servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
+    stream, response = await servers.call_server_stream(BACKUP_RPC, request)
     digest, expected = hashlib.sha256(), b""
     while response is not None:
         digest.update(response.data)

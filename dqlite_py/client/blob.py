@@ -8,9 +8,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from operator import index
 from typing import Any, Self
 
-from dqlite_py.client.exceptions import OperationalError, ProgrammingError
+from dqlite_py.client.exceptions import OperationalError, ProgrammingError, sqlite_error
 from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
-from dqlite_py.client.session_state import SQLITE_ERROR, SQLITE_READONLY
+from dqlite_py.client.session_state import SQLITE_READONLY
 from dqlite_py.client.values import UnadaptedValue
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
@@ -56,9 +56,7 @@ class AsyncBlob:
         query = f"SELECT typeof({self._value}), length({self._column})"
         kind, size = await self._fetch_row(query, self._target.rowid)
         if kind not in {"blob", "text"}:
-            raise OperationalError(
-                f"cannot open value of type {kind}", SQLITE_ERROR, "SQLITE_ERROR"
-            )
+            raise sqlite_error(f"cannot open value of type {kind}")
         self._size = size
         return self
 
@@ -135,9 +133,7 @@ class AsyncBlob:
             rows = await self._session.execute(f"{query} {self._query}", parameters)
         fetched = await rows.fetch()
         if not fetched or fetched[0][0] is None:
-            raise OperationalError(
-                f"no such rowid: {self._target.rowid}", SQLITE_ERROR, "SQLITE_ERROR"
-            )
+            raise sqlite_error(f"no such rowid: {self._target.rowid}")
         return fetched[0]
 
 

@@ -9,7 +9,6 @@ from contextlib import ExitStack, closing, contextmanager
 from os import PathLike
 from sqlite3 import PARSE_COLNAMES
 from threading import RLock
-from types import TracebackType
 from typing import Any, Final, Literal, Never, Self, TypeVar
 
 from dqlite_py.client import backup, exceptions, forks
@@ -410,12 +409,7 @@ class Connection(ConnectionProperties):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> Literal[False]:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> Literal[False]:
         if kind is not None:
             self.rollback()
             return False

@@ -28,9 +28,7 @@ Row = tuple[Any, ...]
 QueryFunction = Callable[[str, Row], Iterable[Row]]
 """A function that runs a statement with parameters on the database and returns unconverted rows."""
 
-FOREIGN_KEYS_OFF: Final = (
-    "PRAGMA foreign_keys=OFF;"  # a table may precede the table that it refers to
-)
+FOREIGN_KEYS_OFF: Final = "PRAGMA foreign_keys=OFF;"  # a table may precede one that it refers to
 BEGIN: Final = "BEGIN TRANSACTION;"
 COMMIT: Final = "COMMIT;"
 

@@ -15,13 +15,6 @@ from typing import Final
 
 from dqlite_py.pb import sql_pb2
 
-# Primary result codes by exception class, as in Python's sqlite3. See sqlite.org/rescode.html.
-INTERNAL_ERROR_CODES = (2, 12)
-OPERATIONAL_ERROR_CODES = (1, 3, 4, 5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17, 23)
-DATA_ERROR_CODES = (18,)
-INTEGRITY_ERROR_CODES = (19, 20)
-PROGRAMMING_ERROR_CODES = (21, 25)
-
 CLOSED_MESSAGE = "Cannot operate on a closed database."  # sqlite3's text, which programs match
 TOO_BIG = (18, "SQLITE_TOOBIG")
 _TOO_LARGE = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
@@ -105,6 +98,16 @@ class OutcomeUnknown(OperationalError):
     """A write may or may not have taken effect, and may still do so. Read the data to find out."""
 
 
+# Exception classes by primary result code, as in Python's sqlite3. See sqlite.org/rescode.html.
+_CLASS_BY_RESULT_CODE: Final[dict[int, type[DatabaseError]]] = {
+    **dict.fromkeys((1, 3, 4, 5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17, 23), OperationalError),
+    **dict.fromkeys((2, 12), InternalError),
+    18: DataError,
+    **dict.fromkeys((19, 20), IntegrityError),
+    **dict.fromkeys((21, 25), ProgrammingError),
+}
+
+
 def parse_too_large_error(text: str) -> DataError | None:
     """Return a DataError if ``text`` is gRPC's message for an oversized request, else None."""
     sizes = _TOO_LARGE.search(text)
@@ -119,15 +122,7 @@ def parse_too_large_error(text: str) -> DataError | None:
 
 def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     """Return the PEP 249 exception for an SQLite error that a server has reported."""
-    primary = error.code & 0xFF
-    kinds: tuple[tuple[tuple[int, ...], type[DatabaseError]], ...] = (
-        (OPERATIONAL_ERROR_CODES, OperationalError),
-        (INTEGRITY_ERROR_CODES, IntegrityError),
-        (DATA_ERROR_CODES, DataError),
-        (PROGRAMMING_ERROR_CODES, ProgrammingError),
-        (INTERNAL_ERROR_CODES, InternalError),
-    )
-    kind = next((kind for codes, kind in kinds if primary in codes), DatabaseError)
+    kind = _CLASS_BY_RESULT_CODE.get(error.code & 0xFF, DatabaseError)
     if error.code in {BUSY_SNAPSHOT, ABORT_ROLLBACK}:
         kind = TransactionLost
     return kind(error.message, error.code, error.name, error.offset)
@@ -163,6 +158,11 @@ def locked_error(reason: str) -> OperationalError:
         f"database is locked: another transaction goes on, or most servers do not answer; {reason}",
         *BUSY,
     )
+
+
+def sqlite_error(message: str) -> OperationalError:
+    """Return the exception for SQLite's generic result code, SQLITE_ERROR."""
+    return OperationalError(message, 1, "SQLITE_ERROR")
 
 
 def interrupted_error() -> OperationalError:

@@ -21,6 +21,7 @@ from dqlite_py.client.transport import (
     STATEMENT_METHODS,
     CallFailed,
     CallMetadata,
+    CallStream,
     RpcMethod,
     Transport,
 )
@@ -124,6 +125,26 @@ class FailoverClient:
         named: Any = request
         database = getattr(named, "database", "") or getattr(named, "name", "")
         return await self.call_with_failover(attempt, idempotency, refusal, database)
+
+    async def call_server_stream(
+        self, method: RpcMethod, request: Message, if_empty: tuple[str, str] | None = None
+    ) -> tuple[CallStream, Any]:
+        """Open a stream of responses, with failover, and return it with its first response.
+
+        The call must be idempotent, and has no deadline. If a stream ends without a response, the
+        attempt fails with the gRPC code and text ``if_empty``; without those, the response is None.
+        """
+
+        async def attempt(
+            transport: Transport, metadata: CallMetadata, _left_s: float
+        ) -> tuple[CallStream, Any]:
+            stream = await transport.open_server_stream(method, request, metadata)
+            response = await stream.receive()
+            if response is None and if_empty is not None:
+                raise CallFailed(*if_empty)
+            return stream, response
+
+        return await self.call_with_failover(attempt, Idempotency.IDEMPOTENT)
 
     async def repeat_read(self, method: RpcMethod, request: bytes) -> bytes | None:
         """Send an encoded read to the current server on the fast path, without retries.

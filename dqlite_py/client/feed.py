@@ -10,13 +10,14 @@ from typing import Any, Final, NamedTuple, Self
 import msgpack
 
 from dqlite_py.client.exceptions import Error, ProgrammingError
-from dqlite_py.client.failover import FailoverClient, Idempotency
+from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.transport import CHANGES_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.client.transport import CHANGES_RPC, CallFailed, CallStream
 from dqlite_py.pb import sql_pb2
 
 _NO_CHANGES: Final = msgpack.packb([])
 _WITHIN_TRANSACTION: Final = "m"  # the suffix of a position that is followed by more parts
+_ENDED_EARLY: Final = "UNAVAILABLE", "the server ended the feed before its first response"
 CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
@@ -122,25 +123,14 @@ class AsyncFeed:
             if self._stream is not None:
                 self._stream.cancel()
                 self._servers.rotate_servers()
-            self._stream, response = await self._servers.call_with_failover(
-                self._listen, Idempotency.IDEMPOTENT
+            request = sql_pb2.ChangesRequest(
+                database=self._database, tables=self._tables, since=self.position
+            )
+            self._stream, response = await self._servers.call_server_stream(
+                CHANGES_RPC, request, _ENDED_EARLY
             )
         self._response = response
         self._is_in_sync = True
-
-    async def _listen(
-        self, transport: Transport, metadata: CallMetadata, left_s: float
-    ) -> tuple[CallStream, Any]:
-        """Return a stream from ``position`` and its first response. Raises CallFailed."""
-        del left_s  # a server that is slow to find the first changes is not lost
-        request = sql_pb2.ChangesRequest(
-            database=self._database, tables=self._tables, since=self.position
-        )
-        stream = await transport.open_server_stream(CHANGES_RPC, request, metadata)
-        response = await stream.receive()
-        if response is None:
-            raise CallFailed("UNAVAILABLE", "the server ended the feed before its first response")
-        return stream, response
 
     async def _receive_in_task(self) -> None:
         """Like ``_receive``, but keep receiving if the caller is cancelled.

@@ -211,9 +211,8 @@ class GrpcClientCall:
                 data = await self.socket.read(left_s)
             except TimeoutError:
                 if left_s < wait_s:
-                    self.exchange.is_reusable = (
-                        False  # a new connection shows whether the server hangs
-                    )
+                    # A new connection shows whether the server hangs.
+                    self.exchange.is_reusable = False
                     raise CallFailed("DEADLINE_EXCEEDED", "Deadline Exceeded") from None
                 self.exchange.ping()
                 await self._flush()
@@ -257,9 +256,7 @@ class GrpcTransport:
         self._dial = dial
         self._secure = secure
         self._idle: list[tuple[ClientSocket, GrpcClientConnection]] = []
-        self._fast_path_socket: ClientSocket | None = (
-            None  # the connection of the running fast-path call
-        )
+        self._fast_path_socket: ClientSocket | None = None  # of the running fast-path call
         self._open: WeakSet[GrpcClientCall] = WeakSet()
         self._closed = False
         forks.register_fork_listener(self)

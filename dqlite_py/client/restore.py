@@ -31,9 +31,7 @@ RESTORE_RPC: Final = RpcMethod("/dqlite.v1.SQL/Restore", sql_pb2.RestoreResponse
 CHUNK_BYTES: Final = 256 << 10
 CHUNKS_IN_FLIGHT: Final = 8
 MAX_ATTEMPTS: Final = 5  # each uploads the whole file
-SOURCE_LOCK_TIMEOUT_S: Final = (
-    10.0  # how long to wait for a source that another connection has locked
-)
+SOURCE_LOCK_TIMEOUT_S: Final = 10.0  # to wait for a source that another connection has locked
 _TOO_OLD: Final = "the server runs an older release, which cannot restore a file; upgrade it"
 _JOURNAL_SUFFIXES: Final = ("-wal", "-journal")
 

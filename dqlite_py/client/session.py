@@ -14,24 +14,7 @@ from copy import copy
 from typing import Any, TypeVar
 
 from dqlite_py import sqltext
-from dqlite_py.client import admin, statements
-from dqlite_py.client.exceptions import (
-    CLOSED_MESSAGE,
-    TIMED_OUT,
-    DataError,
-    Error,
-    IntegrityError,
-    NotSupportedError,
-    OperationalError,
-    OutcomeUnknown,
-    ProgrammingError,
-    TransactionLost,
-    from_statement_error,
-    is_no_such_database,
-    is_permission_denied,
-    locked_error,
-    read_conflict_error,
-)
+from dqlite_py.client import admin, exceptions, statements
 from dqlite_py.client.failover import FailoverClient, Idempotency
 from dqlite_py.client.idempotency_keys import (
     KEY_TOO_OLD_MESSAGE,
@@ -56,9 +39,6 @@ from dqlite_py.client.transport import (
     INTERRUPT_RPC,
     QUERY_RPC,
     READ_RPC,
-    CallFailed,
-    CallMetadata,
-    CallStream,
     Transport,
 )
 from dqlite_py.client.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
@@ -95,12 +75,11 @@ class DriverSession:
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
         self.commits_on_release = True
-        self.ddl_begins_transaction = (
-            False  # whether a schema change begins a transaction under IMMEDIATE
-        )
+        # Whether a schema change begins a transaction under IMMEDIATE.
+        self.ddl_begins_transaction = False
         self._transaction: ClientTransaction | None = None
         # Why the last commit failed, until the next statement or rollback.
-        self._commit_failure: Error | None = None
+        self._commit_failure: exceptions.Error | None = None
         # The open savepoints, if one began the transaction.
         self._savepoints: list[str] | None = None
         self._reads = ReadSet()  # the reads that the next transaction depends on
@@ -144,8 +123,8 @@ class DriverSession:
         """Check that the database responds. Create it if it is missing and the settings say so."""
         try:
             await self._probe_database(self.consistency)
-        except OperationalError as error:
-            if not (self.settings.create and is_no_such_database(error)):
+        except exceptions.OperationalError as error:
+            if not (self.settings.create and exceptions.is_no_such_database(error)):
                 raise
             await admin.create_database(self.servers, self.settings.database, if_absent=True)
             await self._probe_database(self.consistency)
@@ -207,7 +186,7 @@ class DriverSession:
         """
         try:
             return await operation
-        except Error:
+        except exceptions.Error:
             raise
         except BaseException:
             if self._transaction is not None:
@@ -224,7 +203,7 @@ class DriverSession:
         self.require_usable()
         verb = sqltext.statement_verb(sql)
         if verb in CONTROL_HANDLERS or verb in SAVEPOINT_VERBS or statements.is_read_only(sql):
-            raise ProgrammingError("executemany() is for statements that write")
+            raise exceptions.ProgrammingError("executemany() is for statements that write")
         self.session_state.require_writable()
         chunks = list(_chunk_parameters(sql, runs))
         if not chunks:
@@ -247,10 +226,10 @@ class DriverSession:
         self.require_usable()
         assert self._transaction is not None, "the caller has begun one"
         request = self._transaction.batch_request(map(_statement, texts), self.session_state.state)
-        failure: list[Error] = []
+        failure: list[exceptions.Error] = []
         try:
             await self._request(request)
-        except Error as error:
+        except exceptions.Error as error:
             failure.append(error)
         results = self._transaction.results
         for sql in texts[: len(results) + len(failure)] if traces else ():
@@ -259,7 +238,7 @@ class DriverSession:
             self.session_state.record_result(sqltext.statement_verb(sql), result)
         if not failure:
             return len(results)
-        if isinstance(failure[0], IntegrityError):
+        if isinstance(failure[0], exceptions.IntegrityError):
             self.session_state.record_constraint_failure(
                 sqltext.statement_verb(texts[len(results)])
             )
@@ -273,8 +252,10 @@ class DriverSession:
                 rows = await self._internal_query(_statement(sql), Consistency())
             else:
                 rows = to_result_set(await self._in_transaction([_statement(sql)]), "SELECT")
-        except Error as error:
-            if not (is_permission_denied(error) or error.sqlite_errorcode == SQLITE_ERROR):
+        except exceptions.Error as error:
+            if not (
+                exceptions.is_permission_denied(error) or error.sqlite_errorcode == SQLITE_ERROR
+            ):
                 raise
             return None
         return (await rows.fetch())[0]
@@ -317,8 +298,7 @@ class DriverSession:
     async def begin(self) -> None:
         """Begin a transaction on the leader."""
         if self._transaction is not None:
-            text = "cannot start a transaction within a transaction"
-            raise OperationalError(text, SQLITE_ERROR, "SQLITE_ERROR")
+            raise exceptions.sqlite_error("cannot start a transaction within a transaction")
         await self.abort_if_interrupted(self._begin())
 
     async def _begin(self, first: Request | None = None) -> None:
@@ -343,9 +323,11 @@ class DriverSession:
         begin.idempotency_key = key
         try:
             return await ClientTransaction.start(self.servers, begin, first)
-        except OperationalError as error:
-            if str(error).startswith(TIMED_OUT):  # the leader did not get the write lock in time
-                raise locked_error(TIMED_OUT) from None
+        except exceptions.OperationalError as error:
+            if str(error).startswith(
+                exceptions.TIMED_OUT
+            ):  # the leader did not get the write lock in time
+                raise exceptions.locked_error(exceptions.TIMED_OUT) from None
             raise
 
     async def _fence_abandoned_write(self) -> None:
@@ -360,9 +342,11 @@ class DriverSession:
         try:
             fence = await self._start(begin, self._keys.abandoned_key)
             self.session_state.record_commit(fence.version, await fence.commit_as_fence())
-        except Error as error:
+        except exceptions.Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
-            if not (isinstance(error, ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)):
+            if not (
+                isinstance(error, exceptions.ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)
+            ):
                 raise fence_failed_error(error) from error
         self._keys.abandoned_key = ""
         self._keys.renew_client_id()  # the age of the key may have been the cause
@@ -373,7 +357,7 @@ class DriverSession:
         if not (begun.are_reads_current or self._transaction_reads.is_current_at(begun.version)):
             begun.is_lost, begun.is_replayable = True, False
             await begun.rollback()  # last, because the caller may be cancelled here
-            raise read_conflict_error()
+            raise exceptions.read_conflict_error()
 
     async def commit(self) -> None:
         """Commit the transaction if there is one.
@@ -394,22 +378,26 @@ class DriverSession:
     async def _commit(self, transaction: ClientTransaction) -> None:
         try:
             if transaction.is_lost:
-                raise TransactionLost("the transaction was lost before; nothing was committed")
+                raise exceptions.TransactionLost(
+                    "the transaction was lost before; nothing was committed"
+                )
             for left in reversed(range(MAX_REPLAYS)):
                 try:
                     version = await transaction.commit()
                     break
-                except TransactionLost:
+                except exceptions.TransactionLost:
                     if not (left and transaction.is_replayable):
                         raise
                     transaction = await self._replay(transaction)
-        except IntegrityError:
+        except exceptions.IntegrityError:
             # SQLite leaves the transaction open when a deferred foreign key fails; servers end it.
             if transaction.is_replayable:
-                with suppress(TransactionLost):  # it stays lost, and the caller must roll back
+                with suppress(
+                    exceptions.TransactionLost
+                ):  # it stays lost, and the caller must roll back
                     await self._replay(transaction)
             raise
-        except Error as error:
+        except exceptions.Error as error:
             transaction.close()
             self._keys.renew_client_id()  # an older leader refuses a stale key only here
             self._transaction, self._commit_failure = None, copy(error)  # without its traceback
@@ -428,7 +416,7 @@ class DriverSession:
                 self._transaction = replayed
                 await self._validate_reads(replayed)
                 return replayed
-        raise TransactionLost("the transaction was lost again and again; run it again")
+        raise exceptions.TransactionLost("the transaction was lost again and again; run it again")
 
     async def rollback(self) -> None:
         """Roll back the transaction, if any.
@@ -478,8 +466,7 @@ class DriverSession:
         control = statements.require_transaction_control(statement.sql)
         begins = self._transaction is None
         if begins and control.verb != "SAVEPOINT":
-            text = f"no such savepoint: {control.savepoint}"
-            raise OperationalError(text, SQLITE_ERROR, "SQLITE_ERROR")
+            raise exceptions.sqlite_error(f"no such savepoint: {control.savepoint}")
         if control.verb == "RELEASE" and self._is_outermost(control.savepoint_key):
             await self.commit()  # if it fails, the transaction and its savepoint stay open
             return sql_pb2.Result()
@@ -489,7 +476,7 @@ class DriverSession:
                 self._savepoints = []
         try:
             result = await self._run(control.verb, [statement])
-        except Error:
+        except exceptions.Error:
             if begins:  # or later autocommit writes would join a transaction that is never ended
                 await self.rollback()
             raise
@@ -508,7 +495,7 @@ class DriverSession:
                 result = await self._in_transaction(chunks)
             else:
                 result = await self._run_autocommit(chunks)
-        except IntegrityError:
+        except exceptions.IntegrityError:
             self.session_state.record_constraint_failure(verb)
             raise
         self.session_state.record_result(verb, result)
@@ -519,7 +506,7 @@ class DriverSession:
         if len(chunks) == 1:
             try:
                 (result,) = await self._commit_in_one_request(chunks)
-            except DataError as error:
+            except exceptions.DataError as error:
                 if error.sqlite_errorcode != SQLITE_TOOBIG:
                     raise
             else:
@@ -556,7 +543,7 @@ class DriverSession:
                 total.total_changes += result.total_changes
                 total.last_insert_rowid = result.last_insert_rowid
                 total.changes = last_change_count(result)
-        except Error:
+        except exceptions.Error:
             self._forget_ended()
             raise
         return total
@@ -575,7 +562,7 @@ class DriverSession:
             assert transaction is not None, "it is open"
             try:
                 return await transaction.result()
-            except TransactionLost:
+            except exceptions.TransactionLost:
                 if not (left and transaction.is_replayable):
                     raise
                 await self._replay(transaction)
@@ -606,7 +593,7 @@ class DriverSession:
 
         response = await self._with_new_key(write)
         if response.HasField("error"):
-            raise from_statement_error(response.error)
+            raise exceptions.from_statement_error(response.error)
         self._keys.observe_version(response.version)
         if response.HasField("previous_version"):
             self.session_state.record_commit(response.previous_version, response.version)
@@ -629,18 +616,8 @@ class DriverSession:
                     del self._query_cache[next(iter(self._query_cache))]
                 self._query_cache[sql] = CachedQuery(request)
             return ResultSet(reply.columns, decode_rows(reply))
-
-        async def attempt(
-            transport: Transport, metadata: CallMetadata, left_s: float
-        ) -> tuple[CallStream, Any]:
-            del left_s  # the caller may fetch rows for as long as it likes
-            stream = await transport.open_server_stream(QUERY_RPC, request, metadata)
-            response = await stream.receive()
-            if response is None:
-                raise CallFailed("INTERNAL", "the server has answered nothing")
-            return stream, response
-
-        stream, response = await self.servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
+        if_empty = "INTERNAL", "the server has answered nothing"
+        stream, response = await self.servers.call_server_stream(QUERY_RPC, request, if_empty)
         self._record_response(response, level)
         return ResultSet(response.columns, decode_rows(response), stream=stream)
 
@@ -667,7 +644,7 @@ class DriverSession:
             return None
         try:
             reply = await self.servers.call_unary(READ_RPC, request, Idempotency.IDEMPOTENT)
-        except NotSupportedError:  # an older server
+        except exceptions.NotSupportedError:  # an older server
             reply = None
         if reply is not None and not reply.unfinished:
             return reply
@@ -686,7 +663,7 @@ class DriverSession:
             if counts:  # even "no such table" is a read
                 self._reads.add(response)
         if refused:
-            raise from_statement_error(response.error)
+            raise exceptions.from_statement_error(response.error)
 
     async def _internal_query(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
         """Run a query that the program's next transaction does not depend on."""
@@ -700,8 +677,8 @@ class DriverSession:
         """Check that the database responds and, if the read is linearizable, record its version."""
         try:
             (await self._internal_query(PROBE_STATEMENT, level)).close()
-        except OperationalError as error:
-            if not is_permission_denied(error):
+        except exceptions.OperationalError as error:
+            if not exceptions.is_permission_denied(error):
                 raise
             # Older servers refuse every query of a write-only user, but accept an empty write.
             empty = sql_pb2.ExecuteRequest(database=self.settings.database)
@@ -720,7 +697,7 @@ class DriverSession:
         """Run ``write`` with a new key, and once more if servers have evicted this client."""
         try:
             return await write(await self._new_key())
-        except OperationalError as error:
+        except exceptions.OperationalError as error:
             if not is_stale_key_error(error):
                 raise
         self._keys.renew_client_id()
@@ -728,7 +705,7 @@ class DriverSession:
 
     def _check_open(self) -> None:
         if self.closed:
-            raise ProgrammingError(CLOSED_MESSAGE)
+            raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
 
     def require_usable(self) -> None:
         """Raise if the session is closed, or its transaction is lost or awaits a commit retry."""
@@ -737,9 +714,11 @@ class DriverSession:
         if self._transaction is None:
             return
         if self._transaction.is_lost:
-            raise TransactionLost("the transaction was lost before; roll back and run it again")
+            raise exceptions.TransactionLost(
+                "the transaction was lost before; roll back and run it again"
+            )
         if self._transaction.commit_sent:
-            raise OutcomeUnknown(
+            raise exceptions.OutcomeUnknown(
                 "commit() was interrupted, and the transaction may have been committed. Call "
                 "commit() again to complete it, or rollback() to go on without knowing"
             )
@@ -761,7 +740,7 @@ def _statement(sql: str) -> sql_pb2.Statement:
     try:
         return sql_pb2.Statement(sql=sql)
     except UnicodeError:
-        raise DataError("a statement with half a surrogate pair has no UTF-8") from None
+        raise exceptions.DataError("a statement with half a surrogate pair has no UTF-8") from None
 
 
 def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql_pb2.Statement]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from dqlite_py.client.exceptions import OperationalError, ProgrammingError
+from dqlite_py.client.exceptions import ProgrammingError, sqlite_error
 from dqlite_py.sqltext import (
     QUOTED_OR_COMMENT,
     READ_VERBS,
@@ -71,5 +71,5 @@ def require_transaction_control(sql: str) -> TransactionControl:
     """
     parsed = parse_transaction_control(require_single_statement(sql))
     if parsed is None:
-        raise OperationalError(f"syntax error in {sql.strip():.100}", 1, "SQLITE_ERROR")
+        raise sqlite_error(f"syntax error in {sql.strip():.100}")
     return parsed

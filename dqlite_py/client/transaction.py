@@ -11,17 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from dqlite_py.client.exceptions import (
-    INTERRUPTED_MESSAGE,
-    DatabaseError,
-    Error,
-    IntegrityError,
-    OperationalError,
-    OutcomeUnknown,
-    TransactionLost,
-    from_statement_error,
-    parse_too_large_error,
-)
+from dqlite_py.client import exceptions
 from dqlite_py.client.failover import FailoverClient, Idempotency
 from dqlite_py.client.forks import CallOwnedByParent
 from dqlite_py.client.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
@@ -129,8 +119,10 @@ class ClientTransaction:
                 replayed = await with_new_key(
                     lambda key: self.start(self._servers, self._replay_begin(key))
                 )
-            except OperationalError as error:
-                raise TransactionLost(f"the transaction was lost, run it again: {error}") from error
+            except exceptions.OperationalError as error:
+                raise exceptions.TransactionLost(
+                    f"the transaction was lost, run it again: {error}"
+                ) from error
         try:
             return replayed if await self._replay_in(replayed) else None
         except BaseException:
@@ -142,13 +134,15 @@ class ClientTransaction:
             await replayed.send(request)
             try:
                 is_same = _are_equivalent(await replayed.receive_response(), response)
-            except TransactionLost:
+            except exceptions.TransactionLost:
                 if not replayed.is_replayable:
                     raise
                 return False
             if not is_same:
                 await replayed.rollback()
-                raise TransactionLost("the transaction was lost; run anew it does something else")
+                raise exceptions.TransactionLost(
+                    "the transaction was lost; run anew it does something else"
+                )
         if self._pending is not None:
             await replayed.send(self._pending)
         return True
@@ -182,7 +176,7 @@ class ClientTransaction:
         # Older servers do not echo sequence numbers, so this check is what protects their clients.
         if self._pending is not None:
             self.abort()
-            raise TransactionLost(
+            raise exceptions.TransactionLost(
                 "the transaction was aborted because a statement was interrupted. "
                 "Nothing was committed: roll back and retry"
             )
@@ -205,10 +199,13 @@ class ClientTransaction:
         ):
             self._sends_batches = False
         elif response.HasField("error"):
-            error = from_statement_error(response.error)
+            error = exceptions.from_statement_error(response.error)
             # A program expects ON CONFLICT ROLLBACK, or its own interrupt of a write, to end the
             # transaction. That does not count as a loss.
-            foreseen = isinstance(error, IntegrityError) or str(error) == INTERRUPTED_MESSAGE
+            foreseen = (
+                isinstance(error, exceptions.IntegrityError)
+                or str(error) == exceptions.INTERRUPTED_MESSAGE
+            )
             # As in sqlite3, a statement that does not compile begins no implicit transaction.
             foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE + 1
             self.is_lost = not (self.is_open or foreseen)
@@ -226,8 +223,8 @@ class ClientTransaction:
         response = await self._receive()
         self.is_open = response.open
         if response.HasField("error") and not self.is_open:
-            error = from_statement_error(response.error)
-            if isinstance(error, TransactionLost):
+            error = exceptions.from_statement_error(response.error)
+            if isinstance(error, exceptions.TransactionLost):
                 self.is_lost = True
                 raise error
         request, self._pending = self._pending, None
@@ -266,12 +263,12 @@ class ClientTransaction:
         if response is None:
             return await self._look_up_outcome()
         if response.open or not _matches(response, self._sequence):
-            raise OutcomeUnknown(
+            raise exceptions.OutcomeUnknown(
                 f"it is not known whether this was committed: {SEQUENCE_MISMATCH_MESSAGE}"
             )
         if response.HasField("error"):
             self.commit_sent, self.is_lost = False, True
-            raise from_statement_error(response.error)
+            raise exceptions.from_statement_error(response.error)
         return response.version  # type: ignore[no-any-return]
 
     async def commit_as_fence(self) -> int:
@@ -282,7 +279,7 @@ class ClientTransaction:
         """
         try:
             return await self.commit() if self.is_open else self.version
-        except TransactionLost:
+        except exceptions.TransactionLost:
             if self._commit_status != "INTERNAL":
                 raise
             return self.version
@@ -325,8 +322,10 @@ class ClientTransaction:
         begin = self._replay_begin(self.begin.idempotency_key)
         try:
             lookup = await ClientTransaction.start(self._servers, begin)
-        except Error as error:
-            raise OutcomeUnknown(f"it is not known whether this was committed: {error}") from error
+        except exceptions.Error as error:
+            raise exceptions.OutcomeUnknown(
+                f"it is not known whether this was committed: {error}"
+            ) from error
         if not lookup.is_open:
             lookup.close()
             return lookup.version
@@ -335,7 +334,9 @@ class ClientTransaction:
             self._replay_target = lookup
         else:
             lookup.close()
-        raise TransactionLost("the transaction was lost while it was committed; run it again")
+        raise exceptions.TransactionLost(
+            "the transaction was lost while it was committed; run it again"
+        )
 
     async def _receive(self) -> Any:
         try:
@@ -346,19 +347,19 @@ class ClientTransaction:
             raise self._mark_lost(CallFailed("OK", "the server ended it"))
         if not _matches(response, self._sequence):
             self.abort()
-            raise TransactionLost(
+            raise exceptions.TransactionLost(
                 f"{SEQUENCE_MISMATCH_MESSAGE}. Nothing was committed: roll back and retry"
             )
         return response
 
-    def _mark_lost(self, failure: CallFailed) -> DatabaseError:
+    def _mark_lost(self, failure: CallFailed) -> exceptions.DatabaseError:
         self.is_lost = True
         self.is_replayable &= not isinstance(failure, CallOwnedByParent)
         self.close()
-        if (refused := parse_too_large_error(failure.detail)) is not None:
+        if (refused := exceptions.parse_too_large_error(failure.detail)) is not None:
             return refused  # a retry would fail in the same way
         reason = failure.detail or failure.code
-        return TransactionLost(f"the transaction was lost, run it again: {reason}")
+        return exceptions.TransactionLost(f"the transaction was lost, run it again: {reason}")
 
 
 def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
@@ -400,9 +401,9 @@ async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[C
     """Open a Transact call, send ``requests``, and return the stream and its first response."""
 
     async def attempt(
-        transport: Transport, metadata: CallMetadata, left_s: float
+        transport: Transport, metadata: CallMetadata, _left_s: float
     ) -> tuple[CallStream, Any]:
-        del left_s  # the call lives as long as the transaction
+        # There is no deadline: the call lives as long as the transaction.
         stream = await transport.open_bidi_stream(TRANSACT_RPC, requests, metadata)
         try:
             response = await stream.receive()
@@ -416,7 +417,7 @@ async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[C
             raise CallFailed("INTERNAL", SEQUENCE_MISMATCH_MESSAGE)
         if response.HasField("error"):
             stream.cancel()
-            raise from_statement_error(response.error)
+            raise exceptions.from_statement_error(response.error)
         return stream, response
 
     return await servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)

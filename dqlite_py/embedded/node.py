@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import TimeoutError as NotYet
-from types import TracebackType
+from contextlib import closing
 from typing import Any, Final, Self
 
 from dqlite_py.client import Connecting, Connection, OperationalError, admin
@@ -157,21 +157,13 @@ class Node:
         data, but writes that would grow it fail with SQLITE_FULL. Raises OperationalError if the
         database does not exist or cannot be reached.
         """
-        connection = self.connect(database)
-        try:
+        with closing(self.connect(database)) as connection:
             run_blocking(admin.set_quota(connection.session.servers, database, quota_bytes))
-        finally:
-            connection.close()
 
     def __enter__(self) -> Self:
         return self.start()
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
     def _settings(self, database: str, given: dict[str, Any]) -> Settings:

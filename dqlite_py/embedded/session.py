@@ -9,11 +9,11 @@ from typing import Any, Final
 
 from dqlite_py import sqltext
 from dqlite_py.client import statements
-from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
+from dqlite_py.client.exceptions import from_statement_error, interrupted_error, sqlite_error
 from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.client.session import DriverSession, ParameterValues
-from dqlite_py.client.session_state import SQLITE_ERROR, depends_on_connection_state
+from dqlite_py.client.session_state import depends_on_connection_state
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.values import UnadaptedValue, apply_adapter, has_adapter
 from dqlite_py.embedded.thread import MemberThread
@@ -29,9 +29,7 @@ from dqlite_py.sqlite.user.statements import (
     run_direct_query,
 )
 
-MAX_APP_FUNCTION_ATTEMPTS: Final = (
-    5  # for a query that uses Python functions, which no server can run
-)
+MAX_APP_FUNCTION_ATTEMPTS: Final = 5  # for a query with Python functions, which no server can run
 DIRECT_READ_LEVELS: Final = ("local", "linearizable")
 # Types that SQLite binds directly. The driver converts or refuses all others.
 NATIVE_VALUE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
@@ -83,10 +81,8 @@ class InProcessSession(DriverSession):
 
     async def _read_directly(self, sql: str, values: ParameterValues) -> DirectQueryResult | None:
         """Run a query in this thread, with the program's Python functions. None if that fails."""
-        names, message = (
-            self.app_functions.names,
-            self.session_state.state_for_query(sql),
-        )  # a view may read the counters
+        names = self.app_functions.names
+        message = self.session_state.state_for_query(sql)  # a view may read the counters
         connection_state = (
             DEFAULT_CONNECTION_STATE if message is None else decode_connection_state(message)
         )
@@ -101,9 +97,8 @@ class InProcessSession(DriverSession):
                 result = run_direct_query(connection, sql, values, connection_state)
                 if result is not None or self.app_functions.error is not None:
                     return result
-                return direct_query_error(
-                    connection, sql, values, connection_state
-                )  # no server could report this error
+                # No server could report this error.
+                return direct_query_error(connection, sql, values, connection_state)
 
         for _ in range(MAX_APP_FUNCTION_ATTEMPTS):
             result = self._read(self._name, with_functions)
@@ -113,9 +108,7 @@ class InProcessSession(DriverSession):
                 return result
             if self.app_functions.error is not None:
                 text = "user-defined function raised exception"
-                raise OperationalError(
-                    text, SQLITE_ERROR, "SQLITE_ERROR"
-                ) from self.app_functions.error
+                raise sqlite_error(text) from self.app_functions.error
             # The database is closed, or a write is uncommitted. A read through the member waits for
             # both.
             (await super().execute("SELECT 1", ())).close()

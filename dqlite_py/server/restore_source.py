@@ -7,7 +7,7 @@ import os
 from dqlite_py.backup import s3, storage
 from dqlite_py.backup.encryption import load_identities
 from dqlite_py.backup.restore import RestoreSource
-from dqlite_py.backup.rewind import RecoveryTarget, parse_time
+from dqlite_py.backup.targets import RecoveryTarget, parse_time
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import InvalidSetting
 

@@ -14,13 +14,13 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from hashlib import sha256
+from hashlib import file_digest, sha256
 from typing import IO, Final
 
 import apsw
 from google.protobuf.message import DecodeError
 
-from dqlite_py.backup import snapshot_file
+from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.kv import leases, store
 from dqlite_py.pb import kv_pb2, lease_pb2
 from dqlite_py.transfer import etcd_auth, keyspace
@@ -72,7 +72,7 @@ def unzip_if_needed(path: str, directory: str) -> str:
             return path
         extracted = os.path.join(directory, "unzipped.db")
         with open(extracted, "wb") as target:
-            snapshot_file.write_with_periodic_sync(target, _zipped_chunks(path, file))
+            storage.write_with_periodic_sync(target, _zipped_chunks(path, file))
     return extracted
 
 
@@ -221,10 +221,7 @@ def export_keyspace(
     with open(unfinished, "w+b") as file:
         _write(session, file, keyspace.with_periodic_sync(unfinished, on_progress))
         file.seek(0)
-        digest = sha256()
-        while chunk := file.read(_CHUNK_BYTES):
-            digest.update(chunk)
-        file.write(digest.digest())
+        file.write(file_digest(file, sha256).digest())
     with open_snapshot(unfinished) as bolt:
         keyspace.verify_changes(session, _changes(bolt), on_progress)
     keyspace.publish_file(unfinished, path)

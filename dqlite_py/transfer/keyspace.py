@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -23,9 +23,8 @@ from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from dqlite_py.version import PRODUCT_VERSION
 
-REVISION_LIMIT: Final = (
-    store.UNBOUNDED_ID >> store.MAIN_REVISION_SHIFT
-)  # queries see no row beyond it
+# Queries see no row beyond this revision.
+REVISION_LIMIT: Final = store.UNBOUNDED_ID >> store.MAIN_REVISION_SHIFT
 _ROWS: Final = 1000  # per transaction and per fsync: a few megabytes
 _INSERT: Final = "INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)"
 # SQLite takes the other columns from the row that has the greatest id.
@@ -34,9 +33,7 @@ _ATTACH: Final = """INSERT INTO lease_keys SELECT lease, key FROM
     WHERE id&1=0 AND lease IN (SELECT id FROM leases)"""
 
 ProgressCallback = Callable[[int], Any]  # receives the number of rows processed since the last call
-WarningCallback = Callable[
-    [str], None
-]  # receives one line about data that could not be transferred exactly
+WarningCallback = Callable[[str], None]  # receives one line about data that was not copied exactly
 
 
 class TransferRefused(StartRefused):
@@ -97,20 +94,17 @@ def work_directory(path: str) -> Iterator[str]:
 
 # --- import ---------------------------------------------------------------------------------------
 @contextmanager
-def create_keyspace(folder: str) -> Iterator[apsw.Connection]:
+def create_keyspace(directory: str) -> Iterator[apsw.Connection]:
     """Yield a new, empty keyspace in a directory. Call ``save_snapshot`` after the block."""
-    path = _path(folder)
+    path = _path(directory)
     snapshot_file.create_database(path)
-    session = apsw.Connection(path)
-    try:
+    with closing(apsw.Connection(path)) as session:
         # Only the snapshot must be durable. But with much unsynced data on the disk, the fsync of a
         # running server's log would take a second.
         session.execute("PRAGMA synchronous=NORMAL")
         store.create_tables(session)
         tables.create_tables(session)
         yield session
-    finally:
-        session.close()
 
 
 def insert_changes(
@@ -197,35 +191,32 @@ def summarize(session: apsw.Connection) -> KeyspaceSummary:
     )
 
 
-def save_snapshot(folder: str, path: str) -> None:
+def save_snapshot(directory: str, path: str) -> None:
     """Write the keyspace that ``create_keyspace`` built to ``path``, as a cluster snapshot."""
     origin = snapshot_file.SnapshotOrigin(PRODUCT_VERSION, 0, 0, 0, time.time())
     snapshot_file.write_snapshot(
-        path, origin, [snapshot_file.DatabaseSource(PRIMARY_DATABASE, _path(folder))]
+        path, origin, [snapshot_file.DatabaseSource(PRIMARY_DATABASE, _path(directory))]
     )
 
 
 # --- export ---------------------------------------------------------------------------------------
 @contextmanager
 def open_from_snapshot(
-    snapshot: str, folder: str, identity_files: Sequence[str] = ()
+    snapshot: str, directory: str, identity_files: Sequence[str] = ()
 ) -> Iterator[apsw.Connection]:
     """Extract the keyspace of a snapshot into a directory, finish its compaction, and yield it.
 
     ``identity_files`` hold the private keys for an encrypted snapshot.
     """
-    path, identities = _path(folder), encryption.load_identities(identity_files)
-    with snapshot_file.SnapshotFileReader(snapshot, identities, scratch_dir=folder) as file:
+    path, identities = _path(directory), encryption.load_identities(identity_files)
+    with snapshot_file.SnapshotFileReader(snapshot, identities, scratch_dir=directory) as file:
         file.extract(file.manifest.databases[0], path)
-    session = apsw.Connection(path)
-    try:
+    with closing(apsw.Connection(path)) as session:
         session.execute("PRAGMA synchronous=NORMAL")
         if not store.has_tables(session):
             store.create_tables(session)
         compact(session, store.get_meta(session, store.META_COMPACT_REVISION, 0))
         yield session
-    finally:
-        session.close()
 
 
 def read_changes(session: apsw.Connection) -> Iterator[KeyChange]:
@@ -240,9 +231,7 @@ def read_leases(session: apsw.Connection) -> list[tuple[int, int]]:
 
 def count_changes(session: apsw.Connection) -> int:
     """Return the number of key changes in a keyspace."""
-    row = store.fetch_first_row(session, "SELECT COUNT(*) FROM revisions")
-    assert row is not None
-    return int(row[0])
+    return int(session.execute("SELECT COUNT(*) FROM revisions").get)
 
 
 def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCallback:
@@ -252,7 +241,7 @@ def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCall
     """
     rows = 0
 
-    def tell(count: int) -> None:
+    def sync_and_report(count: int) -> None:
         nonlocal rows
         rows += count
         if rows >= _ROWS:
@@ -260,7 +249,7 @@ def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCall
             _sync(path)
         on_progress(count)
 
-    return tell
+    return sync_and_report
 
 
 def publish_file(unfinished: str, path: str) -> None:
@@ -279,5 +268,5 @@ def _sync(path: str) -> None:
         os.close(descriptor)
 
 
-def _path(folder: str) -> str:
-    return os.path.join(folder, "etcd.sqlite")
+def _path(directory: str) -> str:
+    return os.path.join(directory, "etcd.sqlite")

@@ -87,9 +87,8 @@ def parse_postgresql(endpoint: str, tls: DatastoreTlsFiles) -> PostgreSqlEndpoin
         "password": unquote(password),
         "host": ",".join(unquote(host) for host, _ in hosts),
         "port": ",".join(port for _, port in hosts),
-        "dbname": unquote(
-            match["path"] or DEFAULT_DATABASE
-        ).lower(),  # kine creates it without quotes
+        # kine creates the database without quotes.
+        "dbname": unquote(match["path"] or DEFAULT_DATABASE).lower(),
         "sslrootcert": tls.cafile,
         "sslcert": tls.certfile,
         "sslkey": tls.keyfile,

@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
@@ -34,10 +35,16 @@ _COLUMNS: Final = """SELECT column_name FROM information_schema.columns
 class _ServerTable:
     """kine's table on a database server, read within the connection's open transaction."""
 
-    def __init__(self, name: str, connection: Any, row_name: str, schema: str) -> None:
-        """Check the table and read its revisions. Raises TransferRefused if it is missing."""
+    def __init__(
+        self, name: str, connection: Any, row_name: str, schema: str, unbuffered: Callable[[], Any]
+    ) -> None:
+        """Check the table and read its revisions. Raises TransferRefused if it is missing.
+
+        ``row_name`` is the SQL for a key's name as bytes, and ``schema`` for the current schema.
+        ``unbuffered`` returns a cursor that fetches rows as they are needed.
+        """
         self.name = name
-        self._connection = connection
+        self._unbuffered = unbuffered
         self._read = _READ.format(name=row_name)
         with connection.cursor() as cursor:
             cursor.execute(_COLUMNS.format(schema=schema))
@@ -61,27 +68,6 @@ class _ServerTable:
                     # MariaDB returns a decimal for COALESCE of an unsigned column and 0.
                     yield KineRow._make((*row[:2], *map(int, row[2:-1]), row[-1]))
 
-    def _unbuffered(self) -> Any:
-        raise AssertionError("each driver has its own")
-
-
-class _PostgreSql(_ServerTable):
-    def __init__(self, name: str, connection: Any) -> None:
-        super().__init__(
-            name, connection, "convert_to(name, 'UTF8')", "ANY(current_schemas(false))"
-        )
-
-    def _unbuffered(self) -> Any:
-        return self._connection.cursor(name="rows")  # a named cursor is server-side
-
-
-class _MySql(_ServerTable):
-    def __init__(self, name: str, connection: Any) -> None:
-        super().__init__(name, connection, "CAST(name AS BINARY)", "DATABASE()")
-
-    def _unbuffered(self) -> Any:
-        return self._connection.cursor(_driver("pymysql.cursors", "mysql").SSCursor)
-
 
 @contextmanager
 def open_table(endpoint: str, tls: DatastoreTlsFiles) -> Iterator[_ServerTable]:
@@ -97,10 +83,15 @@ def open_table(endpoint: str, tls: DatastoreTlsFiles) -> Iterator[_ServerTable]:
     try:
         if isinstance(server, MySqlEndpoint):
             with closing(_connect_mysql(driver, server, tls)) as connection:
-                yield _MySql(server.name, connection)
+                unbuffered = partial(connection.cursor, driver.cursors.SSCursor)
+                yield _ServerTable(
+                    server.name, connection, "CAST(name AS BINARY)", "DATABASE()", unbuffered
+                )
         else:
             with closing(_connect_postgresql(driver, server)) as connection:
-                yield _PostgreSql(server.name, connection)
+                unbuffered = partial(connection.cursor, name="rows")  # a named one is server-side
+                row_name, schema = "convert_to(name, 'UTF8')", "ANY(current_schemas(false))"
+                yield _ServerTable(server.name, connection, row_name, schema, unbuffered)
     except driver.Error as error:
         cause = " ".join(str(error.args[-1] if error.args else error).split())
         raise TransferRefused(reason=f"{server.name} can not be read: {cause}") from error

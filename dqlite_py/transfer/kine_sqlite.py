@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import zipfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
 import apsw
 
-from dqlite_py.backup import snapshot_file
+from dqlite_py.backup import storage
 from dqlite_py.replica.core.free_space import NO_SPACE_ERRNOS
 from dqlite_py.transfer import etcd_file, keyspace, kine
 from dqlite_py.transfer.keyspace import ProgressCallback, TransferRefused
@@ -99,12 +99,10 @@ def open_table(path: str, directory: str) -> Iterator[SqliteKineTable]:
         source = f"file:{quote(path)}?mode=ro" if in_use else copy_database(path, directory)
         flags = apsw.SQLITE_OPEN_READONLY if in_use else apsw.SQLITE_OPEN_READWRITE
         connection = apsw.Connection(source, flags=flags | apsw.SQLITE_OPEN_URI)
-    try:
+    with closing(connection):
         with translate_errors(path):
             table = SqliteKineTable(path, connection)
         yield table
-    finally:
-        connection.close()
 
 
 @contextmanager
@@ -138,7 +136,7 @@ def copy_database(path: str, directory: str) -> str:
     for ending in ("", "-wal", "-journal"):
         if not ending or os.path.exists(path + ending):
             with open(path + ending, "rb") as source, open(copy + ending, "wb") as target:
-                snapshot_file.write_with_periodic_sync(
+                storage.write_with_periodic_sync(
                     target, iter(partial(source.read, _CHUNK_BYTES), b"")
                 )
     after = os.stat(path)
@@ -153,12 +151,9 @@ def export_keyspace(
     """Write a keyspace to a new ``state.db`` for k3s, verify it, and return its row count."""
     compact_revision = kine.split_revisions(session)
     unfinished = os.path.join(directory, "state.db")
-    connection = apsw.Connection(unfinished)
-    try:
+    with closing(apsw.Connection(unfinished)) as connection:
         on_progress = keyspace.with_periodic_sync(unfinished, on_progress)
         count = _write(connection, lambda: kine.export_rows(session, compact_revision), on_progress)
-    finally:
-        connection.close()
     keyspace.publish_file(unfinished, path)
     return count
 

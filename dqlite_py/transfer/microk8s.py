@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import apsw
 import yaml
 
-from dqlite_py.backup import snapshot_file
+from dqlite_py.backup import storage
 from dqlite_py.transfer import kine_sqlite
 from dqlite_py.transfer.dqlite_client import DqliteFailure, connect
 from dqlite_py.transfer.keyspace import TransferRefused, WarningCallback
@@ -75,7 +75,7 @@ def download_table(
         with connect(leader, tls) as client:
             for suffix, chunks in zip(("", "-wal"), client.dump(DATABASE), strict=True):
                 with open(path + suffix, "wb") as file:
-                    snapshot_file.write_with_periodic_sync(file, chunks)
+                    storage.write_with_periodic_sync(file, chunks)
         with _open_dump_copy(path, f"database {DATABASE} of {leader}") as table:
             yield table
         # Any server dumps what it has, however stale. Only a query proves that this one leads.

@@ -14,7 +14,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from dqlite_py.backup import snapshot_file
+from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.backup.snapshot_file import (
     DatabaseSource,
     SnapshotFileReader,
@@ -290,7 +290,7 @@ def test_writers_of_one_file_exclude_each_other(saved: Path) -> None:
     def others() -> Iterator[bytes]:
         yield old[:100]
         with pytest.raises(SnapshotRefused, match="process"):
-            snapshot_file.store_bytes(str(saved), [b"mine"])
+            storage.store_bytes(str(saved), [b"mine"])
         assert saved.read_bytes() == old
         yield old[100:]
 
@@ -301,7 +301,7 @@ def test_writers_of_one_file_exclude_each_other(saved: Path) -> None:
 
 def test_the_temporary_file_of_a_killed_process_is_reused(saved: Path) -> None:
     Path(f"{saved}.part").write_bytes(bytes(1 << 20))
-    snapshot_file.store_bytes(str(saved), [b"new"])
+    storage.store_bytes(str(saved), [b"new"])
     assert saved.read_bytes() == b"new"
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.backup import snapshot_file
-from dqlite_py.backup.restore import restore_data_dir
+from dqlite_py.backup.restore import RestoreSource, restore_data_dir
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.journal import base_index
 from dqlite_py.journal.checksum_file import ChecksumFile
@@ -36,7 +36,7 @@ def test_every_page_of_a_restored_cluster_has_a_checksum(tmp_path: Path) -> None
     snapshot_file.write_snapshot(
         snapshot, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)]
     )
-    restore_data_dir(snapshot, str(tmp_path / "data"), disk, beginning())
+    restore_data_dir(RestoreSource(snapshot), str(tmp_path / "data"), disk, beginning())
     paths = list(tmp_path.glob("data/db/1/*.sqlite"))
     assert len(paths) == 2
     for path in paths:

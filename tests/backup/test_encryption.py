@@ -88,7 +88,7 @@ def test_the_age_tool_and_this_program_read_each_other(encrypted: Path, tmp_path
 def test_each_of_several_recipients_decrypts_including_an_ssh_key(tmp_path: Path) -> None:
     tool("ssh-keygen", "-t", "ed25519", "-N", "", "-C", "an operator", "-f", tmp_path / "ssh")
     recipients = encryption.parse_recipients(f" {PUBLIC} , {tmp_path}/ssh.pub,{PUBLIC}")
-    assert len(recipients.keys) == 2
+    assert len(recipients) == 2
     data = encryption.encrypt_bytes(b"secret", recipients)
     assert tool("age", "-d", "-i", tmp_path / "ssh", stdin=data) == b"secret"
     for identities in (IDENTITIES, encryption.load_identities([f"{tmp_path}/ssh"])):

@@ -12,9 +12,10 @@ import pytest
 from dqlite_py.backup import retention
 from dqlite_py.backup.inventory import BackupLister, ListedSnapshot, Timeline, format_time
 from dqlite_py.backup.retention import RetentionPolicy
-from dqlite_py.backup.rewind import RecoveryTarget, parse_time, write_snapshot_at
+from dqlite_py.backup.rewind import write_snapshot_at
 from dqlite_py.backup.segments import to_ms
 from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotRefused
+from dqlite_py.backup.targets import RecoveryTarget, parse_time
 from tests.backup.history_model import FIRST_REVISION, START_MS, History, State, damage
 
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))]

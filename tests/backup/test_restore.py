@@ -16,6 +16,7 @@ from dqlite_py.backup.restore import (
     MAX_REVISION_BUMP,
     RESTORE_INDEX_GAP,
     UNFINISHED_SUFFIX,
+    RestoreSource,
     RevisionBump,
     install_staged,
     restore_data_dir,
@@ -75,7 +76,7 @@ def require_whole(folder: Path) -> None:
 
 def test_a_restore_creates_the_first_members_directory(snapshot: str, tmp_path: Path) -> None:
     target = tmp_path / "data"
-    restore_data_dir(snapshot, str(target), OsDisk(), beginning())
+    restore_data_dir(RestoreSource(snapshot), str(target), OsDisk(), beginning())
     require_whole(target)
     assert {path.name for path in tmp_path.iterdir()} == {"etcd", "app", "saved.zip", "data"}
 
@@ -89,7 +90,7 @@ def test_nothing_is_overwritten(snapshot: str, tmp_path: Path, name: str) -> Non
     else:
         target.write_text("mine")
     with pytest.raises(SnapshotRefused, match="--data-dir"):
-        restore_data_dir(snapshot, str(target), OsDisk(), beginning())
+        restore_data_dir(RestoreSource(snapshot), str(target), OsDisk(), beginning())
     assert (target / name if name else target).read_text() == "mine"
 
 
@@ -99,7 +100,7 @@ def test_a_damaged_snapshot_leaves_nothing(snapshot: str, tmp_path: Path) -> Non
     Path(snapshot).write_bytes(data)
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(SnapshotRefused):
-        restore_data_dir(snapshot, str(tmp_path / "data"), OsDisk(), beginning())
+        restore_data_dir(RestoreSource(snapshot), str(tmp_path / "data"), OsDisk(), beginning())
     assert sorted(tmp_path.rglob("*")) == before
 
 
@@ -107,9 +108,9 @@ def test_concurrent_restores_exclude_each_other(snapshot: str, tmp_path: Path) -
     target = str(tmp_path / "data")
     other = DataDir.open(OsDisk(), target + UNFINISHED_SUFFIX)
     with pytest.raises(DataDirInUse):
-        restore_data_dir(snapshot, target, OsDisk(), beginning())
+        restore_data_dir(RestoreSource(snapshot), target, OsDisk(), beginning())
     other.close()
-    restore_data_dir(snapshot, target, OsDisk(), beginning())
+    restore_data_dir(RestoreSource(snapshot), target, OsDisk(), beginning())
 
 
 class Mortal(OsDisk):
@@ -167,7 +168,7 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
         def begin(left: int = left, folder: Path = folder) -> None:
             disk = Mortal(left)
             datadir = DataDir.open(disk, str(folder))
-            staged = stage_backup(datadir, disk, snapshot)
+            staged = stage_backup(datadir, disk, RestoreSource(snapshot))
             beginnings.store_initial_state(
                 datadir, disk, with_staged_databases(beginning(), staged)
             )
@@ -196,7 +197,9 @@ def test_a_command_killed_while_it_restores_leaves_no_directory(
     target = tmp_path / "data"
     for left in range(0, 500, 3):
         code = ended(
-            lambda left=left: restore_data_dir(snapshot, str(target), Mortal(left), beginning())
+            lambda left=left: restore_data_dir(
+                RestoreSource(snapshot), str(target), Mortal(left), beginning()
+            )
         )
         assert code in (0, KILLED)
         if target.exists():
@@ -219,7 +222,9 @@ def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> 
     store.set_meta(connection, store.META_DOWNGRADE_TARGET, 3)
     connection.close()
     snapshot_file.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, [source])
-    restore_data_dir(str(tmp_path / "saved.zip"), str(tmp_path / "data"), OsDisk(), beginning())
+    restore_data_dir(
+        RestoreSource(str(tmp_path / "saved.zip")), str(tmp_path / "data"), OsDisk(), beginning()
+    )
     with etcd_of(tmp_path / "data") as session:
         for gone in ("alarms", "auth_tokens"):
             assert session.execute(f"SELECT * FROM {gone}").fetchall() == []
@@ -229,7 +234,9 @@ def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> 
 
 def test_a_revision_bump_compacts_the_old_revisions(snapshot: str, tmp_path: Path) -> None:
     revisions = RevisionBump(amount=1000, mark_compacted=True)
-    restore_data_dir(snapshot, str(tmp_path / "data"), OsDisk(), beginning(), revisions)
+    restore_data_dir(
+        RestoreSource(snapshot), str(tmp_path / "data"), OsDisk(), beginning(), revisions
+    )
     with etcd_of(tmp_path / "data") as session:
         assert store.current_revision(session) == 1005
         assert store.get_meta(session, store.META_COMPACT_REVISION, 0) == 1005
@@ -249,5 +256,5 @@ def test_a_mount_point_is_refused_before_anything_is_unpacked(
     (tmp_path / "volume").mkdir()
     monkeypatch.setattr(os.path, "ismount", lambda path: path == str(tmp_path / "volume"))
     with pytest.raises(SnapshotRefused, match="--cluster-init --restore"):
-        restore_data_dir(snapshot, str(tmp_path / "volume"), OsDisk(), beginning())
+        restore_data_dir(RestoreSource(snapshot), str(tmp_path / "volume"), OsDisk(), beginning())
     assert not Path(f"{tmp_path}/volume{UNFINISHED_SUFFIX}").exists()

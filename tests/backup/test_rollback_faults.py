@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from dqlite_py.backup import rollback, snapshot_file
-from dqlite_py.backup.restore import NO_REVISION_BUMP, restore_data_dir
+from dqlite_py.backup.restore import NO_REVISION_BUMP, RestoreSource, restore_data_dir
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin
 from dqlite_py.cluster import reset
 from dqlite_py.cluster.first_start import create_single_member_cluster
@@ -91,7 +91,7 @@ def test_an_interrupted_rollback_leaves_one_complete_member(
     )
     new = replace(new, token=old.token)
     template, data = tmp_path / "template", tmp_path / "data"
-    restore_data_dir(saved(tmp_path / "old", OLD_ROWS), str(template), OsDisk(), old)
+    restore_data_dir(RestoreSource(saved(tmp_path / "old", OLD_ROWS)), str(template), OsDisk(), old)
     path = saved(tmp_path / "new", NEW_ROWS)
     before = old.identity.cluster_id, OLD_ROWS, 70 + OLD_ROWS, OLD_ROWS
     after = new.identity.cluster_id, NEW_ROWS, 70 + NEW_ROWS, NEW_ROWS

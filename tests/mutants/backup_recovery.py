@@ -43,7 +43,7 @@ MUTANTS: Final = (
     Mutant(
         name="prune-counts-a-damaged-snapshot",
         within="_expired_if_newest_is_good",
-        old="snapshot_file.verify_stored_snapshot(newest.file.path, snapshot_file.ignore_progress)",
+        old="snapshot_file.verify_stored_snapshot(newest.file.path)",
         new="None",
         slip="a snapshot with a readable manifest is taken to be good",
         breaks="the newest good snapshot of a timeline is never deleted",

@@ -20,7 +20,7 @@ MUTANTS: Final = (
     Mutant(
         name="interrupted-commit-forgets-its-transaction",
         within="DriverSession._commit",
-        old="Error",
+        old="exceptions.Error",
         new="BaseException",
         slip="a commit ends its transaction, whatever the outcome",
         breaks="a commit() that returns has committed",

@@ -15,17 +15,16 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import click
 import grpc
 from google.protobuf.message import Message
 
-from dqlite_py.pb import admin_pb2, kv_pb2, rpc_pb2
+from dqlite_py.cli.rpc import bind_method
+from dqlite_py.pb import kv_pb2, rpc_pb2
 
 # --- the client -----------------------------------------------------------------------------------
-R = TypeVar("R", bound=Message)
-
 CALL_TIMEOUT_S = 10.0
 KEYS_PER_PAGE = 1000
 
@@ -38,7 +37,6 @@ class DemoClient:
     """A gRPC connection to one demo server. Methods raise ``grpc.RpcError``."""
 
     def __init__(self, target: str) -> None:
-        self.target = target
         self._channel = grpc.insecure_channel(
             target, options=[("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
         )
@@ -47,28 +45,20 @@ class DemoClient:
         """Close the connection and every watch on it."""
         self._channel.close()
 
-    def call(
-        self, method: str, request: Any, response_type: type[R], timeout_s: float = CALL_TIMEOUT_S
-    ) -> R:
-        """Make one unary call and return the response."""
-        stub = self._channel.unary_unary(
-            method,
-            request_serializer=lambda message: message.SerializeToString(),
-            response_deserializer=response_type.FromString,
-        )
-        return cast(R, stub(request, timeout=timeout_s))
+    def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+        """Make the unary call that ``request`` belongs to, and return the response."""
+        return bind_method(self._channel.unary_unary, request)(request, timeout=timeout_s)
 
     def put(
         self, key: str, value: str, lease: int = 0, timeout_s: float = CALL_TIMEOUT_S
     ) -> rpc_pb2.PutResponse:
         """Put one key."""
         request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode(), lease=lease)
-        return self.call("/etcdserverpb.KV/Put", request, rpc_pb2.PutResponse, timeout_s)
+        return cast(rpc_pb2.PutResponse, self.call(request, timeout_s))
 
     def get(self, key: str) -> str | None:
         """Return a key's value with a linearizable read, or None if the key does not exist."""
-        request = rpc_pb2.RangeRequest(key=key.encode())
-        response = self.call("/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse)
+        response = self.call(rpc_pb2.RangeRequest(key=key.encode()))
         return response.kvs[0].value.decode() if response.kvs else None
 
     def get_prefix(self, prefix: str, *, local: bool = False) -> dict[str, str]:
@@ -79,83 +69,37 @@ class DemoClient:
             request = rpc_pb2.RangeRequest(
                 key=key, range_end=end, limit=KEYS_PER_PAGE, revision=revision, serializable=local
             )
-            page = self.call("/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse)
+            page = self.call(request)
             values |= {one.key.decode(): one.value.decode() for one in page.kvs}
             if not page.more:
                 return values
             revision = revision or page.header.revision
             key = page.kvs[-1].key + b"\0"
 
-    def delete(self, key: str) -> None:
-        """Delete one key."""
-        request = rpc_pb2.DeleteRangeRequest(key=key.encode())
-        self.call("/etcdserverpb.KV/DeleteRange", request, rpc_pb2.DeleteRangeResponse)
-
     def compare_and_swap(self, key: str, expected: str, value: str) -> bool:
         """Put ``value`` if the key's value is ``expected``, and return whether it was."""
-        request = rpc_pb2.TxnRequest(
-            compare=[
-                rpc_pb2.Compare(
-                    result=rpc_pb2.Compare.EQUAL,
-                    target=rpc_pb2.Compare.VALUE,
-                    key=key.encode(),
-                    value=expected.encode(),
-                )
-            ],
-            success=[
-                rpc_pb2.RequestOp(
-                    request_put=rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
-                )
-            ],
+        compare = rpc_pb2.Compare(
+            result=rpc_pb2.Compare.EQUAL,
+            target=rpc_pb2.Compare.VALUE,
+            key=key.encode(),
+            value=expected.encode(),
         )
-        response = self.call("/etcdserverpb.KV/Txn", request, rpc_pb2.TxnResponse)
-        return bool(response.succeeded)
-
-    def grant_lease(self, ttl_s: int) -> int:
-        """Grant a lease and return its id."""
-        request = rpc_pb2.LeaseGrantRequest(TTL=ttl_s)
-        response = self.call("/etcdserverpb.Lease/LeaseGrant", request, rpc_pb2.LeaseGrantResponse)
-        return int(response.ID)
+        put = rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
+        success = rpc_pb2.RequestOp(request_put=put)
+        return bool(self.call(rpc_pb2.TxnRequest(compare=[compare], success=[success])).succeeded)
 
     def members(self) -> list[rpc_pb2.Member]:
         """Return the member list, ordered by name."""
-        request = rpc_pb2.MemberListRequest(linearizable=True)
-        response = self.call(
-            "/etcdserverpb.Cluster/MemberList", request, rpc_pb2.MemberListResponse
-        )
+        response = self.call(rpc_pb2.MemberListRequest(linearizable=True))
         return sorted(response.members, key=lambda member: str(member.name))
 
     def status(self) -> rpc_pb2.StatusResponse:
         """Return this server's view of the cluster."""
-        return self.call(
-            "/etcdserverpb.Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse
-        )
-
-    def hash_kv(self, revision: int) -> rpc_pb2.HashKVResponse:
-        """Return the hash over all keys and their history up to ``revision``."""
-        return self.call(
-            "/etcdserverpb.Maintenance/HashKV",
-            rpc_pb2.HashKVRequest(revision=revision),
-            rpc_pb2.HashKVResponse,
-        )
-
-    def check_databases(self) -> admin_pb2.CheckResponse:
-        """Have the server checkpoint its databases and run an integrity check on them."""
-        return self.call(
-            "/dqlite.v1.Admin/Check",
-            admin_pb2.CheckRequest(checkpoint=True),
-            admin_pb2.CheckResponse,
-            timeout_s=30.0,
-        )
+        return cast(rpc_pb2.StatusResponse, self.call(rpc_pb2.StatusRequest()))
 
     def watch(self, prefix: str) -> DemoWatch:
         """Watch all keys under ``prefix``. Returns once the server has created the watch."""
-        stub = self._channel.stream_stream(
-            "/etcdserverpb.Watch/Watch",
-            request_serializer=rpc_pb2.WatchRequest.SerializeToString,
-            response_deserializer=rpc_pb2.WatchResponse.FromString,
-        )
-        return DemoWatch(stub, prefix)
+        return DemoWatch(bind_method(self._channel.stream_stream, rpc_pb2.WatchRequest()), prefix)
 
 
 class DemoWatch:
@@ -229,29 +173,19 @@ class ServerLayout:
 CommandBuilder = Callable[[ServerLayout, Sequence[ServerLayout]], list[str]]
 
 
-def server_command_builder(token: str) -> CommandBuilder:
-    """Return a builder of command lines: the first server bootstraps, and the others join it."""
-
-    def launch(layout: ServerLayout, layouts: Sequence[ServerLayout]) -> list[str]:
-        first = layouts[0]
-        role = (
-            ["--cluster-init"] if layout is first else [f"--server=http://{first.client_address}"]
-        )
-        return [
-            sys.executable,
-            "-m",
-            "dqlite_py",
-            "server",
-            f"--name={layout.name}",
-            f"--data-dir={layout.directory / layout.name}",
-            f"--listen-client-urls=http://{layout.client_address}",
-            f"--listen-peer-urls=http://127.0.0.1:{layout.peer_port}",
-            f"--listen-metrics-urls=http://127.0.0.1:{layout.metrics_port}",
-            f"--token={token}",
-            *role,
-        ]
-
-    return launch
+def server_command(token: str, layout: ServerLayout, layouts: Sequence[ServerLayout]) -> list[str]:
+    """Return a server's command line: the first server bootstraps, and the others join it."""
+    first = layouts[0]
+    flags = [
+        f"--name={layout.name}",
+        f"--data-dir={layout.directory / layout.name}",
+        f"--listen-client-urls=http://{layout.client_address}",
+        f"--listen-peer-urls=http://127.0.0.1:{layout.peer_port}",
+        f"--listen-metrics-urls=http://127.0.0.1:{layout.metrics_port}",
+        f"--token={token}",
+        "--cluster-init" if layout is first else f"--server=http://{first.client_address}",
+    ]
+    return [sys.executable, "-m", "dqlite_py", "server", *flags]
 
 
 def allocate_layouts(directory: Path, names: Sequence[str]) -> list[ServerLayout]:
@@ -346,13 +280,9 @@ class DemoServer:
         """Whether the process is running."""
         return self._running is not None and self._running.poll() is None
 
-    def log_tail(self) -> str:
-        """Return the last lines that the server has logged since its start."""
-        lines = self._new_log().decode(errors="replace").splitlines()
-        return "\n".join(lines[-LOG_TAIL_LINES:])
-
     def _format_log_tail(self) -> str:
-        tail = self.log_tail()
+        """Return the last lines that the server has logged since its start, for a message."""
+        tail = "\n".join(self._new_log().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:])
         return f"; its last log lines:\n{tail}" if tail else ", and has logged nothing"
 
     def _new_log(self) -> bytes:

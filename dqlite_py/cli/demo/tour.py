@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -30,12 +31,12 @@ from dqlite_py.cli.demo.cluster import (
     WriteLoad,
     allocate_layouts,
     format_rpc_error,
-    server_command_builder,
+    server_command,
 )
 from dqlite_py.cli.output import table_lines
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.pb import admin_pb2
+from dqlite_py.pb import admin_pb2, rpc_pb2
 
 SERVER_NAMES = ("n1", "n2", "n3")
 
@@ -51,21 +52,11 @@ def command(keep: bool) -> None:
     directory = Path(tempfile.mkdtemp(prefix="dqlite-py-demo-"))
     token = ClusterToken.generate(secrets.token_bytes)
     cluster = DemoCluster(
-        allocate_layouts(directory, SERVER_NAMES), server_command_builder(token.text)
+        allocate_layouts(directory, SERVER_NAMES), partial(server_command, token.text)
     )
-    run_tour(DemoTour(cluster, console), cluster, console, directory, keep=keep)
-
-
-def run_tour(
-    tour: DemoTour, cluster: DemoCluster, console: Console, directory: Path, *, keep: bool
-) -> None:
-    """Run the tour, then stop the servers and remove ``directory`` unless ``keep`` is set.
-
-    Raises DemoFailed if a step has an unexpected result, and then keeps the servers' logs.
-    """
     began_s = time.monotonic()
     try:
-        tour.run()
+        DemoTour(cluster, console).run()
     except BaseException as error:
         cluster.stop_all()
         if isinstance(error, DemoFailed):
@@ -179,7 +170,7 @@ class DemoTour:
             watch = third.client.watch("demo/watched/")
             first.client.put("demo/watched/a", "1")
             second.client.put("demo/watched/a", "2")
-            first.client.delete("demo/watched/a")
+            first.client.call(rpc_pb2.DeleteRangeRequest(key=b"demo/watched/a"))
             seen = []
             for event in watch.events(3):
                 kind = "DELETE" if event.type else "PUT"
@@ -196,7 +187,7 @@ class DemoTour:
             first, second, _ = self._cluster.processes
             watch = second.client.watch("demo/leased")
             granted_s = time.monotonic()
-            lease = first.client.grant_lease(LEASE_TTL_S)
+            lease = first.client.call(rpc_pb2.LeaseGrantRequest(TTL=LEASE_TTL_S)).ID
             first.client.put("demo/leased", "for a while", lease)
             self._print(f"{first.name}: put demo/leased with lease {lease:x}")
             kinds = [event.type for event in watch.events(2)]
@@ -289,7 +280,7 @@ class DemoTour:
             hashes = set()
             for process in self._cluster.processes:
                 process.client.get("demo/end")  # linearizable, so the server has applied the put
-                response = process.client.hash_kv(revision)
+                response = process.client.call(rpc_pb2.HashKVRequest(revision=revision))
                 hashes.add(response.hash)
                 self._print(f"{process.name}: hash {response.hash:08x} at revision {revision}")
             expect(len(hashes) == 1, "the hashes differ")
@@ -297,9 +288,10 @@ class DemoTour:
     def compare_files(self) -> None:
         """Have each server checkpoint and check its SQLite files; all must be intact and equal."""
         with self._step_section("SQLite's integrity check, and the database files byte by byte"):
+            request, servers = admin_pb2.CheckRequest(checkpoint=True), self._cluster.processes
             reports = wait_until(
                 "all servers have the same files",
-                lambda: {one.name: one.client.check_databases() for one in self._cluster.processes},
+                lambda: {one.name: one.client.call(request, timeout_s=30.0) for one in servers},
                 lambda found: len({_fingerprint(report) for report in found.values()}) == 1,
             )
             for name, report in reports.items():
@@ -338,12 +330,7 @@ class DemoTour:
 @contextmanager
 def progress_bar(console: Console) -> Iterator[Callable[[int], None]]:
     """Show a progress bar of acknowledged puts. Yield a thread-safe function that advances it."""
-    columns = (
-        TextColumn("   puts"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TimeElapsedColumn(),
-    )
+    columns = TextColumn("   puts"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
     with Progress(*columns, console=console) as bar:
         task = bar.add_task("puts", total=TOTAL_PUTS)
         yield lambda count: bar.advance(task, count)

@@ -14,7 +14,7 @@ from dqlite_py.cli.endpoints import (
     ClientTlsOptions,
     ServerTarget,
     connection_options,
-    current_credentials,
+    driver_settings,
     parse_endpoints,
 )
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
@@ -26,7 +26,6 @@ from dqlite_py.cli.shell.stdin import read_lines
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.client import Error, admin
 from dqlite_py.client.exceptions import is_no_such_database
-from dqlite_py.client.settings import Settings
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.system.escaping import escape_controls, printable
 
@@ -43,7 +42,7 @@ CONNECT_TIMEOUT_S = 10.0
 def _sqlite3_options(function: Callable[..., None]) -> Any:
     """Add sqlite3's options to the command. Otherwise ``-csv`` would be parsed as ``-c sv``."""
     for name in SQLITE3_MODES:
-        flag = click.option(f"-{name}", f"--{name}", "sqlite3s", flag_value=name, hidden=True)
+        flag = click.option(f"-{name}", f"--{name}", "sqlite3_mode", flag_value=name, hidden=True)
         function = flag(function)
     function = click.option("-cmd", "--cmd", "before", multiple=True, hidden=True)(function)
     heading = "-header/-noheader"
@@ -54,7 +53,12 @@ def _sqlite3_options(function: Callable[..., None]) -> Any:
 @click.argument("database", default="")
 @click.argument("further", nargs=-1, metavar="[SQL]...")
 @click.option(
-    "-c", "--command", "said", multiple=True, metavar="SQL", help="Run this and leave; repeatable."
+    "-c",
+    "--command",
+    "commands",
+    multiple=True,
+    metavar="SQL",
+    help="Run this and leave; repeatable.",
 )
 @click.option("--create", is_flag=True, help="Make the database if there is none of this name.")
 @click.option(
@@ -73,17 +77,15 @@ def _sqlite3_options(function: Callable[..., None]) -> Any:
 )
 @connection_options
 def command(
-    database: str,
     further: Sequence[str],
-    said: Sequence[str],
-    create: bool,
+    commands: Sequence[str],
     mode: str,
-    sqlite3s: str | None,
+    sqlite3_mode: str | None,
     heading: bool | None,
     before: Sequence[str],
-    consistency: str,
     endpoints: str,
     tls: ClientTlsOptions,
+    **settings: Any,  # the driver's: database, create and consistency
 ) -> None:
     """Run SQL on a database of a cluster.
 
@@ -92,13 +94,12 @@ def command(
 
     sqlite3's -csv, -json, -line, -column, -list, -header and -cmd mean what they mean there.
     """
-    said = (*said, *further)
+    commands = (*commands, *further)
     targets = parse_endpoints(endpoints, tls)
-    at_terminal = not said and sys.stdin.isatty() and sys.stdout.isatty()
-    style = SQLITE3_MODES[sqlite3s] if sqlite3s else OUTPUT_MODES[mode]
+    at_terminal = not commands and sys.stdin.isatty() and sys.stdout.isatty()
+    style = SQLITE3_MODES[sqlite3_mode] if sqlite3_mode else OUTPUT_MODES[mode]
     if heading is not None:
         style = style._replace(show_heading=heading)
-    settings = {"database": database, "consistency": consistency, "create": create}
     shell = _open_shell(settings, targets, style, interactive=at_terminal)
     try:
         if at_terminal:
@@ -106,8 +107,8 @@ def command(
         run_script(shell, enumerate(before, 1))
         if at_terminal:
             run_interactive(shell)
-        elif said:
-            run_script(shell, enumerate(said, 1))
+        elif commands:
+            run_script(shell, enumerate(commands, 1))
         else:
             run_script(shell, batch_writes(split_input(read_lines(sys.stdin))))
         shell.create_pending_database()
@@ -141,15 +142,8 @@ def _open_shell(
     )
     if "/" in database:
         raise is_elsewhere
-    user, password = current_credentials() or ("", "")
     try:
-        given = Settings(
-            addresses=tuple(map(str, targets)),
-            user=user,
-            password=password,
-            timeout_s=CONNECT_TIMEOUT_S,
-            **settings,
-        )
+        given = driver_settings(map(str, targets), timeout_s=CONNECT_TIMEOUT_S, **settings)
         return SqlShell(given, targets, style, interactive=interactive)
     except Error as error:
         if is_no_such_database(error) and os.path.isfile(database):

@@ -25,16 +25,14 @@ WORKBOOK_MAGICS: Final = (b"PK\3\4", b"\xd0\xcf\x11\xe0")  # of .xlsx and .ods, 
 SQLITE_MAGIC: Final = b"SQLite format 3"
 UTF_8: Final = "utf-8-sig"  # with or without a byte order mark
 MAX_CELL_CHARACTERS: Final = 64 << 20  # a longer cell indicates an unclosed quote
-END_SENTINEL: Final = (
-    "\0end"  # follows the last line, and is a cell of its own unless a quote is open
-)
+# Follows the last line, and is a cell of its own unless a quote is open.
+END_SENTINEL: Final = "\0end"
 # Only numbers that survive a round trip through SQLite: not 007, +49, 1_000 or too many digits.
 INTEGER_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d{0,17})")
 REAL_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][-+]?\d{1,2})?")
 MAX_REAL_DIGITS: Final = 15
-DECIMAL_COMMA_PATTERN: Final = re.compile(
-    r"-?(?:0|[1-9]\d*|[1-9]\d?\d?(?:\.\d{3})+),\d+"
-)  # 1.234,50
+# A number such as 1.234,50.
+DECIMAL_COMMA_PATTERN: Final = re.compile(r"-?(?:0|[1-9]\d*|[1-9]\d?\d?(?:\.\d{3})+),\d+")
 NUMERIC_TYPE_PATTERN: Final = re.compile(r"INT|REAL|FLOA|DOUB|NUM|DEC", re.IGNORECASE)
 # Text that a spreadsheet would run as a formula. Numbers and names such as @ann do not match.
 FORMULA_PATTERN: Final = r"(?=[=+@\t\r-])(?![-+][\d\s.,()/-]*\Z)(?!@[\w.]+\Z)"
@@ -68,9 +66,8 @@ class CsvFile:
         """Yield the cells of each line below the heading. ``on_progress`` gets the file offset."""
         lines = _lines(self.path, self.encoding, self.separator, on_progress)
         for cells in islice(lines, int(self.has_heading), None):
-            if (
-                len(cells) > 1 or len(self.column_names) == 1 or cells[0].strip()
-            ):  # skip blank lines
+            # Skip blank lines.
+            if len(cells) > 1 or len(self.column_names) == 1 or cells[0].strip():
                 yield cells
 
     @property

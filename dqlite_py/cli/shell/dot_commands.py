@@ -50,10 +50,7 @@ def _keyspace_tables(shell: SqlShell, pattern: str) -> list[tuple[str, str]]:
     """Return the names and columns of the keyspace's virtual tables, if the keyspace is open."""
     if shell.database != KEYSPACE_DATABASE:
         return []
-    return [
-        (name, columns)
-        for name, columns in shell.connection.execute(KEYSPACE_TABLES_QUERY, (pattern,))
-    ]
+    return list(shell.connection.execute(KEYSPACE_TABLES_QUERY, (pattern,)))
 
 
 def _tables(shell: SqlShell, pattern: str = "%") -> None:
@@ -176,7 +173,7 @@ DOT_COMMANDS: Final = {
     ".schema": DotCommand("[PATTERN]", "Show how tables were made.", _schema),
     ".tables": DotCommand("[PATTERN]", "List tables and views.", _tables),
     ".timer": DotCommand("on|off", "Say how long statements take.", _timer),
-}  # fmt: skip
+}
 
 
 def run_dot_command(shell: SqlShell, line: str) -> None:

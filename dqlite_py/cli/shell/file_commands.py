@@ -91,10 +91,8 @@ def dump_database(shell: SqlShell, *tables: str) -> None:
 def restore_database(shell: SqlShell, path: str) -> None:
     """Atomically replace the database's content by that of a SQLite file."""
     with open(path, "rb") as file:
-        if file.read(len(SQLITE_MAGIC)) not in (
-            SQLITE_MAGIC,
-            b"",
-        ):  # SQLite treats an empty file as a database
+        # SQLite treats an empty file as a database.
+        if file.read(len(SQLITE_MAGIC)) not in (SQLITE_MAGIC, b""):
             raise click.ClickException(f"{path}: not a database of SQLite; .read runs SQL")
     if shell.interactive and any(shell.connection.execute(TABLES_QUERY, ("%",))):
         click.confirm(f"Replace all that is in {shell.database}?", abort=True, err=True)
@@ -191,10 +189,8 @@ def import_csv(shell: SqlShell, path: str, table: str) -> None:
             f"{quote_identifier(name)} {types[name.lower()]}" for name in csv_file.column_names
         )
         connection.execute(f"CREATE TABLE {quote_identifier(table)} ({made})")
-    columns, marks = (
-        ", ".join(map(quote_identifier, csv_file.column_names)),
-        ", ".join("?" * len(csv_file.column_names)),
-    )
+    columns = ", ".join(map(quote_identifier, csv_file.column_names))
+    marks = ", ".join("?" * len(csv_file.column_names))
     insert = f"INSERT INTO {quote_identifier(table)} ({columns}) VALUES ({marks})"  # noqa: S608
     with _progress(shell, os.path.getsize(path), "imported") as bar:
         read = csv_file.rows(lambda position: bar.update(position - bar.pos))

@@ -23,9 +23,8 @@ ResultRow = tuple[Any, ...]
 # Column widths come from the first rows, so a later row may be misaligned.
 WIDTH_SAMPLE_ROWS: Final = 500
 MAX_CELL_CHARACTERS: Final = 200
-UNQUOTED_CSV_PATTERN: Final = re.compile(
-    r"""[^\x00-\x20"',\x7f-\U0010ffff]+"""
-)  # in sqlite3's -csv
+# The texts that sqlite3's -csv leaves unquoted.
+UNQUOTED_CSV_PATTERN: Final = re.compile(r"""[^\x00-\x20"',\x7f-\U0010ffff]+""")
 
 
 def format_value(value: Any) -> str:

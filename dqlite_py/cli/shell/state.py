@@ -18,7 +18,7 @@ from dqlite_py.cli.endpoints import ServerTarget
 from dqlite_py.cli.shell.batches import WriteBatch
 from dqlite_py.cli.shell.formats import OutputStyle, ResultRow
 from dqlite_py.cli.shell.splitter import SingleStatement, first_transaction
-from dqlite_py.client import Connection, Cursor, Error, OperationalError, admin
+from dqlite_py.client import Connection, Error, OperationalError, admin
 from dqlite_py.client.exceptions import is_no_such_database
 from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.session import open_session
@@ -140,9 +140,8 @@ class SqlShell:
         """
         first = first_transaction(text) if self._pending_database else []
         if first:
-            from dqlite_py.sqlite.user.dry_run import (
-                dry_run_on_empty_database,  # imported lazily: loads SQLite
-            )
+            # Imported lazily, because it loads SQLite.
+            from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
 
             deadline_s = time.monotonic() + DRY_RUN_TIMEOUT_S
             checked = ((one, ()) for one in first)
@@ -182,15 +181,11 @@ class SqlShell:
         self.dry_run_if_pending(sql)
         with self.connection.execute(sql, consistency=self.consistency) as cursor:
             if cursor.description is not None:
-                self.print_cursor(cursor)
+                self.print_result([column[0] for column in cursor.description], iter(cursor))
             elif self.interactive and cursor.rowcount >= 0:
                 click.echo(f"{cursor.rowcount} row{'s' * (cursor.rowcount != 1)} changed", err=True)
         if self.shows_timing:
             click.echo(f"{time.monotonic() - began_s:.3f} s", err=True)
-
-    def print_cursor(self, cursor: Cursor) -> None:
-        """Print the rows of a cursor in the current output mode."""
-        self.print_result([column[0] for column in cursor.description or ()], iter(cursor))
 
     def print_result(self, names: Sequence[str], rows: Iterator[ResultRow]) -> None:
         """Print rows under the given column names in the current output mode."""
