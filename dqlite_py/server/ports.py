@@ -107,13 +107,8 @@ class ServerPorts:
         self._tls = security.client_context
         metrics, self._routes = MetricsRegistry(), services.guarded_routes()
         self._dispatcher = CallDispatcher(self._routes.values(), _call_failed, config.observability)
-        authority = security.client_ca
-        pages = HealthPages(
-            replica,
-            machine,
-            metrics.render_exposition,
-            authority=bytes if authority is None else authority.pem,
-        )
+        ca_bundle = bytes if security.client_ca is None else security.client_ca.pem
+        pages = HealthPages(replica, machine, metrics.render_exposition, ca_bundle)
         status_sources = StatusDependencies(
             replica, metrics, services.unguarded_handlers(), self._routes, self._dispatcher
         )

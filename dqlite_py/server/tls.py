@@ -126,16 +126,8 @@ def load_server_tls(
     clients, authority, peers = None, None, None
     enrollment = EnrollmentService.for_ca_files(*(each.ca_bundle for each in files.values()))
     if "client" in files:
-        clients = server_context(
-            files["client"],
-            policy=policy,
-            verify_clients=settings.client.verifies_clients,
-            alpn=CLIENT_ALPN,
-            monitor=refusals["client"],
-            allowed=SubjectAllowlist(
-                hosts=settings.client.allowed_hosts, refused_unit=WITNESS_ORG_UNIT
-            ),
-            responder=enrollment,
+        clients = _client_port_context(
+            settings.client, files["client"], policy, refusals["client"], enrollment
         )
         authority = ClientCaBundle(files["client"])
     if "peer" in files:
@@ -184,6 +176,24 @@ def _watched_files(port: str, side: TlsConfig, files: TlsFiles) -> list[expiry.W
         expiry.WatchedTlsFile(port, expiry.CRL, files.revocation_lists),
     )
     return [file for file in every if file.path]
+
+
+def _client_port_context(
+    side: TlsConfig,
+    files: TlsFiles,
+    policy: TlsPolicy,
+    refusals: HandshakeMonitor,
+    enrollment: EnrollmentService | None,
+) -> ssl.SSLContext:
+    return server_context(
+        files,
+        policy=policy,
+        verify_clients=side.verifies_clients,
+        alpn=CLIENT_ALPN,
+        monitor=refusals,
+        allowed=SubjectAllowlist(hosts=side.allowed_hosts, refused_unit=WITNESS_ORG_UNIT),
+        responder=enrollment,
+    )
 
 
 def _peer_contexts(
