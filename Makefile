@@ -14,27 +14,29 @@ LIBRARIES := $(VENV)/.libraries-installed
 .PHONY: help venv libraries demo check test lowest release-check coverage lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
-	@echo "make demo           three servers on this machine, a guided tour (installs what it needs)"
-	@echo "make check          the tests of what changed since main, the nearest first, two minutes"
-	@echo "make test           all quick tests"
-	@echo "make lowest         a sample of the tests with the lowest allowed version of each dependency"
-	@echo "make lint           format, types, import contracts, generated code"
-	@echo "make transcripts    the Raft core against etcd-io/raft's transcripts"
-	@echo "make sim            the long random workloads; SIM='--seeds 2000 --minutes 600' for more"
-	@echo "make alchemy        SQLAlchemy's compliance suite on three members, blocking and asyncio"
-	@echo "make django         Django's own tests of databases on three members, an hour"
-	@echo "make kubernetes     a day of Kubernetes, also on the real etcd; KUBERNETES=--short is quicker"
-	@echo "make diff           ten minutes of random requests against this server and the real etcd"
-	@echo "make release-check  what no test notices: breakages of the code, branches, calls and texts"
-	@echo "make coverage       branch coverage of raft, journal, vfs and replica; part of release-check"
-	@echo "make jepsen         faults and noisy neighbours on real servers, twenty minutes"
-	@echo "make bench          throughput, latency and costs beside the real etcd, a quarter of an hour"
-	@echo "make bench-sql      SQL beside plain sqlite3, two minutes"
-	@echo "make profile        where the leader's processor time goes"
-	@echo "make proto          generate dqlite_py/pb again after a change in proto/"
-	@echo "make pins           pin the dependencies of installations by hash; PINS=--upgrade takes the newest"
-	@echo "make dist           the program with its Python in one file; MACHINE=aarch64 or armv7l for Arm"
-	@echo "make venv           .venv with everything for development"
+	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
+	@echo "make check          run the tests nearest to the changes since main, for two minutes"
+	@echo "make test           run all quick tests"
+	@echo "make lowest         run a sample of the tests with the lowest allowed version of each dependency"
+	@echo "make lint           check formatting, types, import contracts and generated code"
+	@echo "make transcripts    test the Raft core against etcd-io/raft's transcripts"
+	@echo "make sim            run the long tests and the simulator; SIM='--seeds 2000 --minutes 600' runs more"
+	@echo "make alchemy        run SQLAlchemy's compliance suite on three members, blocking and with asyncio"
+	@echo "make django         run Django's own database tests on three members (an hour)"
+	@echo "make kubernetes     run Kubernetes on this server and on etcd; KUBERNETES=--short is quicker"
+	@echo "make diff           compare this server with the real etcd on random requests (ten minutes)"
+	@echo "make release-check  find undetected mutants, and untested branches, calls and messages"
+	@echo "make coverage       measure branch coverage of raft, journal, vfs and replica; part of release-check"
+	@echo "make jepsen         test real servers under faults and noisy neighbours (twenty minutes)"
+	@echo "make bench          compare throughput, latency and costs with the real etcd (fifteen minutes)"
+	@echo "make bench-sql      compare SQL performance with plain sqlite3 (two minutes)"
+	@echo "make profile        profile the leader's CPU time"
+	@echo "make proto          regenerate dqlite_py/pb after a change in proto/"
+	@echo "make pins           pin the installer's dependencies by hash; PINS=--upgrade upgrades them"
+	@echo "make dist           build one executable that includes Python; MACHINE=aarch64 or armv7l for Arm"
+	@echo "make venv           create .venv with all development tools"
+	@echo "make libraries      also install the third-party libraries that tests/libraries runs"
+	@echo "make clean          remove .venv, build output and caches"
 
 $(RUNTIME): pyproject.toml
 	@test -x $(BIN)/pip || test -n "$(PYTHON)" || { \
@@ -77,7 +79,7 @@ check: $(DEV)
 
 LOWEST := build/lowest
 LOWEST_EXTRAS := speed,s3,encryption,regexp,sqlalchemy,django,postgresql,mysql
-# Together these use every dependency.
+# Together, these tests use every dependency.
 LOWEST_TESTS ?= tests/auth/test_signed_tokens.py tests/auth/test_auth_changes.py \
 	tests/backup/test_archive.py tests/backup/test_restore.py tests/backup/test_schedule.py \
 	$(wildcard tests/backup/test_encrypt*.py) tests/backup/test_s3.py \
@@ -88,7 +90,7 @@ LOWEST_TESTS ?= tests/auth/test_signed_tokens.py tests/auth/test_auth_changes.py
 	tests/rqlite/test_sql_over_http.py tests/sql/test_sql_service.py \
 	tests/system/test_tls_self_signed.py tests/transfer/test_kine_on_servers.py tests/vfs
 
-# The tools of the tests come second, in current versions that leave the others as they are.
+# The test tools are installed second, in the newest versions that need no upgrade of a dependency.
 lowest: $(RUNTIME)
 	$(PIP) uv
 	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST)
@@ -144,7 +146,7 @@ alchemy: $(DEV)
 django: $(DEV)
 	$(BIN)/python -m tests.django
 
-# Builds kube-apiserver and the rest when it runs for the first time, which takes half an hour.
+# The first run builds kube-apiserver and the other components, which takes half an hour.
 kubernetes: $(DEV)
 	$(BIN)/python -m tests.kubernetes $(KUBERNETES)
 
@@ -153,7 +155,7 @@ diff: $(DEV)
 
 jepsen: $(JEPSEN)
 	$(BIN)/python -m jepsen matrix --core --seconds $(SECONDS_A_CELL) --report
-	$(BIN)/python -m jepsen noisy || test $$? = 3  # 3: it needs root, and has said so
+	$(BIN)/python -m jepsen noisy || test $$? = 3  # exit code 3 means that it was skipped without root
 
 proto: $(DEV)
 	$(BIN)/python proto/generate.py
