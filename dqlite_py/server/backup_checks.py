@@ -46,7 +46,7 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
 
 
 def probe_destinations(config: ServerConfig) -> list[str]:
-    """Probe each destination for at most ``CHECK_TIMEOUT_S``, and return a line for each fault."""
+    """Probe each backup destination, with a timeout, and return a line for each fault."""
     faults = []
     for setting, place in _destinations(config).items() if _makes_backups(config) else ():
         try:
