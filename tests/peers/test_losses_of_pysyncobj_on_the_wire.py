@@ -131,7 +131,7 @@ def test_p10_entries_of_every_size_near_64_kib_arrive_whole() -> None:
         here, there = f"127.0.0.1:{next(ports)}", f"127.0.0.1:{next(ports)}"
         sender = tcp_member(1, {2: [f"http://{there}"]}, [here])
         receiver = tcp_member(2, {}, [there])
-        handler = receiver._handler
+        handler = receiver._env.handler
         assert isinstance(handler, RecordingHandler)
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             tasks = [group.create_task(member.run()) for member in (receiver, sender)]
