@@ -65,7 +65,7 @@ MUTANTS: Final = (
         slip="the wrong end of the queue is served",
         breaks="tenants alternate on the CPU",
         chosen_from="code",
-        likely=("test_places_are_assigned_as_the_model_does",),
+        likely=("test_slots_are_assigned_as_in_the_model",),
     ),
     Mutant(
         name="bulkhead-writer-serves-in-order-of-arrival",

@@ -20,7 +20,7 @@ MUTANTS: Final = (
         chosen_from="code",
         likely=(
             "test_a_snapshot_is_made_although_a_write_waits_for_its_receiver",
-            "test_p11_a_snapshot_that_fails_is_no_acknowledgement_of_an_old_tail",
+            "test_p11_a_failed_snapshot_does_not_acknowledge_an_old_tail",
         ),
     ),
     Mutant(
@@ -31,7 +31,7 @@ MUTANTS: Final = (
         slip="a slow batch is assumed to be stuck",
         breaks="a batch is rolled back only if a member waits for a snapshot",
         chosen_from="design",
-        likely=("test_a_slow_write_is_not_taken_back_while_no_snapshot_is_wanted",),
+        likely=("test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed",),
     ),
     Mutant(
         name="removal-told-before-it-is-durable",
@@ -44,7 +44,7 @@ MUTANTS: Final = (
             "durable on the leader"
         ),
         chosen_from="code",
-        likely=("test_who_is_removed_hears_when_the_leader_has_it_durably",),
+        likely=("test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",),
     ),
     Mutant(
         name="removal-never-told-again",
@@ -60,7 +60,7 @@ MUTANTS: Final = (
             " durable on the leader"
         ),
         chosen_from="code",
-        likely=("test_who_is_removed_hears_when_the_leader_has_it_durably",),
+        likely=("test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",),
     ),
     Mutant(
         name="removals-forgotten-at-a-start",
@@ -73,7 +73,7 @@ MUTANTS: Final = (
             "durable on the leader"
         ),
         chosen_from="design",
-        likely=("test_who_is_removed_hears_when_the_leader_has_it_durably",),
+        likely=("test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",),
     ),
     Mutant(
         name="replaced-removal-held-back-for-ever",
@@ -83,7 +83,7 @@ MUTANTS: Final = (
         slip="a log is taken to grow only",
         breaks="Raft 5.3: an entry that was replaced has no effect",
         chosen_from="design",
-        likely=("test_a_removal_that_was_replaced_holds_nothing_back",),
+        likely=("test_an_overwritten_removal_does_not_withhold_the_commit_index",),
     ),
     Mutant(
         name="crowd-waited-for-again-and-again",

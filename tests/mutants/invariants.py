@@ -464,8 +464,8 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_what_an_isolated_leader_executed_is_rolled_back",
                 "test_an_old_leaders_own_entry_is_injected_after_its_rollback",
                 "test_members_stop_rather_than_apply_frames_of_another_prefix",
-                "test_a_proposal_stands_in_the_term_it_was_made_for",
-                "test_only_the_entry_of_this_very_term_and_index_needs_no_injection",
+                "test_a_proposal_for_an_earlier_term_is_refused",
+                "test_injection_is_skipped_only_for_the_exact_term_and_index",
             ),
             (
                 "executes-before-own-no-op-is-applied",
@@ -480,9 +480,9 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "2. **Replay before SQL.**",
             (
                 "test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_writes",
-                "test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes",
-                "test_the_base_is_that_of_the_checkpoints_beginning",
-                "test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log",
+                "test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted",
+                "test_the_base_is_sampled_when_the_checkpoint_starts",
+                "test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log",
                 "test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it",
             ),
             (
@@ -495,8 +495,8 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "3. **Durable base.**",
             (
-                "test_the_base_is_that_of_the_checkpoints_beginning",
-                "test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log",
+                "test_the_base_is_sampled_when_the_checkpoint_starts",
+                "test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log",
             ),
             (
                 "base-sampled-after-the-checkpoint",
@@ -509,9 +509,9 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_what_an_isolated_leader_executed_is_rolled_back",
                 "test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived",
                 "test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on",
-                "test_a_read_round_alone_does_not_answer_what_rests_on_an_uncommitted_batch",
-                "test_a_gated_read_never_returns_what_is_rolled_back_later",
-                "test_a_read_waits_for_a_round_begun_after_it_came_and_until_that_is_applied",
+                "test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch",
+                "test_a_committed_read_never_returns_data_that_is_rolled_back",
+                "test_a_read_waits_until_a_round_started_after_it_is_applied",
             ),
             (
                 "answers-before-commit",
@@ -526,14 +526,14 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "5. **Manifest before trim.**",
-            ("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes",),
+            ("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted",),
             ("segments-dropped-before-the-manifest",),
         ),
         Invariant(
             "6. **Atomic snapshot.**",
             (
                 "test_a_snapshot_is_acknowledged_only_when_it_is_installed",
-                "test_a_slow_installation_is_not_acknowledged_ahead",
+                "test_a_slow_installation_is_not_acknowledged_early",
                 "test_a_power_cut_while_installing_leaves_the_old_or_the_new_state",
             ),
             (
@@ -556,7 +556,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "8. **Batch isolation.**",
             (
-                "test_a_request_that_ends_the_transaction_costs_only_itself",
+                "test_a_request_that_aborts_the_transaction_fails_alone",
                 "test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused",
                 "test_a_refused_request_leaves_no_gap_in_the_revisions_of_its_batch",
             ),
@@ -565,7 +565,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "9. **Rebuild derived state.**",
             (
-                "test_revisions_go_on_from_the_tables_after_a_rollback",
+                "test_revisions_continue_from_the_tables_after_a_rollback",
                 "test_a_new_leader_gives_leases_their_full_ttl_and_an_election_timeout",
             ),
         ),
@@ -597,14 +597,14 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             (
                 "test_what_an_isolated_leader_executed_is_rolled_back",
                 "test_a_write_not_yet_proposed_is_executed_by_the_next_leader_once",
-                "test_whether_a_change_happens_is_unknown_when_leadership_is_lost",
+                "test_a_change_has_an_unknown_outcome_when_leadership_is_lost",
             ),
             ("lost-proposal-answered-as-refused",),
         ),
         Invariant(
             "15. **Fail-stop.**",
             (
-                "test_a_failing_disk_stops_the_member_and_the_others_go_on",
+                "test_a_failing_disk_stops_the_member_and_the_cluster_continues",
                 "test_a_member_refuses_damaged_files_with_one_line_that_names_them",
             ),
             ("failed-snapshot-acknowledged",),
@@ -612,10 +612,10 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "16. **Safe membership change.**",
             (
-                "test_of_two_members_the_leader_can_be_removed",
+                "test_the_leader_of_two_members_can_be_removed",
                 "test_a_removal_that_took_effect_is_known_after_a_crash",
-                "test_who_is_removed_hears_when_the_leader_has_it_durably",
-                "test_a_removal_that_was_replaced_holds_nothing_back",
+                "test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",
+                "test_an_overwritten_removal_does_not_withhold_the_commit_index",
             ),
             (
                 "removal-told-before-it-is-durable",
@@ -628,7 +628,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "17. **No snapshot deadlock.**",
             (
                 "test_a_snapshot_is_made_although_a_write_waits_for_its_receiver",
-                "test_a_slow_write_is_not_taken_back_while_no_snapshot_is_wanted",
+                "test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed",
             ),
             (
                 "snapshot-waits-for-a-batch-that-waits-for-it",
@@ -639,47 +639,47 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "18. **Independent pipelines.**",
             (
                 "test_what_an_isolated_leader_executed_is_rolled_back_in_each_database",
-                "test_a_failed_speculation_stops_its_own_database_alone",
+                "test_a_failed_speculation_affects_only_its_own_database",
             ),
             ("speculation-not-rolled-back",),
         ),
         Invariant(
             "19. **Database identity.**",
             (
-                "test_a_dropped_database_is_gone_with_its_files_and_its_name_is_free",
-                "test_members_that_crash_around_a_drop_come_back",
+                "test_a_drop_deletes_the_files_and_frees_the_name",
+                "test_members_recover_from_crashes_around_a_drop",
             ),
         ),
         Invariant(
             "20. **Idle databases.**",
-            ("test_an_idle_database_has_no_connections_and_does_not_hold_the_log",),
+            ("test_an_idle_database_has_no_connections_and_does_not_retain_the_log",),
         ),
         Invariant(
             "21. **Sequential checkpoints.**",
             (
-                "test_checkpoints_and_snapshots_do_not_wait_for_it",
-                "test_a_long_write_of_one_database_holds_up_nobody_else",
+                "test_checkpoints_and_snapshots_do_not_wait_for_a_transaction",
+                "test_a_long_write_does_not_block_other_databases",
             ),
         ),
         Invariant(
             "22. **Replay before copy.**",
             (
                 "test_no_snapshot_is_taken_before_the_log_has_been_replayed",
-                "test_a_snapshot_is_installed_though_somebody_waits_for_the_replay",
+                "test_a_snapshot_is_installed_while_a_task_waits_for_the_replay",
             ),
         ),
         Invariant(
             "23. **Cancellation safety.**",
             (
-                "test_a_copy_given_up_lets_nothing_uncovered_into_the_file",
-                "test_a_trim_given_up_is_made_good_by_the_next",
+                "test_a_cancelled_copy_writes_no_page_beyond_the_durable_commit_index",
+                "test_the_next_trim_completes_a_cancelled_one",
             ),
         ),
         Invariant(
             "24. **Multi-part transactions.**",
             (
-                "test_one_transaction_in_many_entries_is_one_commit_everywhere",
-                "test_without_its_last_part_it_has_no_effect",
+                "test_a_multi_part_transaction_is_atomic_on_every_member",
+                "test_a_transaction_without_its_last_part_has_no_effect",
                 "test_a_checkpoint_between_the_parts_keeps_them_in_the_log",
                 "test_nothing_is_written_in_parts_before_all_members_can_read_it",
             ),
@@ -687,9 +687,9 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         Invariant(
             "25. **Exact delta base.**",
             (
-                "test_a_checkpoint_torn_by_a_power_cut_leaves_what_deltas_rest_on",
-                "test_a_follower_without_the_page_a_delta_rests_on_gets_another_file",
-                "test_each_start_finds_what_deltas_rest_on",
+                "test_a_torn_checkpoint_preserves_the_base_pages_of_deltas",
+                "test_a_follower_with_a_damaged_base_page_repairs_its_file",
+                "test_each_start_recovers_the_base_pages_of_deltas",
             ),
             ("pages-under-deltas-not-saved", "delta-on-another-page-is-data"),
         ),

@@ -51,7 +51,7 @@ MUTANTS: Final = (
             "here"
         ),
         chosen_from="design",
-        likely=("test_only_the_entry_of_this_very_term_and_index_needs_no_injection",),
+        likely=("test_injection_is_skipped_only_for_the_exact_term_and_index",),
     ),
     Mutant(
         name="refused-proposal-left-in-the-wal",
@@ -61,7 +61,7 @@ MUTANTS: Final = (
         slip="the requests got their responses, so nothing seems left to do",
         breaks='invariant "exact prefix": a refused proposal rolls back and steps down',
         chosen_from="design",
-        likely=("test_a_dropped_proposal_is_rolled_back_and_the_write_done_once_elsewhere",),
+        likely=("test_a_dropped_proposal_is_rolled_back_and_its_write_is_retried_once",),
     ),
     Mutant(
         name="proposed-in-whatever-term",
@@ -73,7 +73,7 @@ MUTANTS: Final = (
             'invariant "exact prefix": frames are proposed only in the term they were executed in'
         ),
         chosen_from="design",
-        likely=("test_a_proposal_stands_in_the_term_it_was_made_for",),
+        likely=("test_a_proposal_for_an_earlier_term_is_refused",),
     ),
     Mutant(
         name="frames-applied-on-any-prefix",
@@ -132,7 +132,7 @@ MUTANTS: Final = (
         slip="the latest index is used",
         breaks='invariant "durable base": the base is sampled before the checkpoint',
         chosen_from="design",
-        likely=("test_the_base_is_that_of_the_checkpoints_beginning",),
+        likely=("test_the_base_is_sampled_when_the_checkpoint_starts",),
     ),
     Mutant(
         name="trims-after-an-incomplete-checkpoint",
@@ -142,7 +142,7 @@ MUTANTS: Final = (
         slip="the checkpoint has run",
         breaks="the log is trimmed only after a complete checkpoint",
         chosen_from="design",
-        likely=("test_a_checkpoint_that_is_not_complete_moves_neither_base_nor_log",),
+        likely=("test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log",),
     ),
     Mutant(
         name="checkpoint-without-closing-the-gate",
@@ -170,7 +170,7 @@ MUTANTS: Final = (
             'invariant "manifest before trim": the manifest is durable before the log is trimmed'
         ),
         chosen_from="design",
-        likely=("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_goes",),
+        likely=("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted",),
     ),
     Mutant(
         name="log-restarted-before-the-manifest",
@@ -213,7 +213,7 @@ MUTANTS: Final = (
             "durable"
         ),
         chosen_from="design",
-        likely=("test_a_slow_installation_is_not_acknowledged_ahead",),
+        likely=("test_a_slow_installation_is_not_acknowledged_early",),
     ),
     Mutant(
         name="failed-snapshot-acknowledged",
@@ -226,7 +226,7 @@ MUTANTS: Final = (
         slip="an error in loading is swallowed (pysyncobj does so)",
         breaks="a snapshot that failed to load is never acknowledged",
         chosen_from="design",
-        likely=("test_a_snapshot_that_can_not_be_installed_is_never_acknowledged",),
+        likely=("test_a_snapshot_that_cannot_be_installed_is_never_acknowledged",),
     ),
     Mutant(
         name="received-file-not-synced",
@@ -261,7 +261,7 @@ MUTANTS: Final = (
         slip="the latest value is used",
         breaks='invariant "atomic snapshot": a snapshot is taken at exactly one index',
         chosen_from="design",
-        likely=("test_frames_that_come_while_an_image_is_copied_are_not_in_it",),
+        likely=("test_frames_applied_during_a_copy_are_not_in_the_copy",),
     ),
     Mutant(
         name="answers-before-commit",
@@ -304,7 +304,7 @@ MUTANTS: Final = (
             "that it saw"
         ),
         chosen_from="design",
-        likely=("test_a_read_round_alone_does_not_answer_what_rests_on_an_uncommitted_batch",),
+        likely=("test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch",),
     ),
     Mutant(
         name="lost-proposal-answered-as-refused",
@@ -327,7 +327,7 @@ MUTANTS: Final = (
         slip="no rollback happened, so what was seen looks good",
         breaks='invariant "respond after commit": a gated read waits for the batch it saw',
         chosen_from="design",
-        likely=("test_a_gated_read_never_returns_what_is_rolled_back_later",),
+        likely=("test_a_committed_read_never_returns_data_that_is_rolled_back",),
     ),
     Mutant(
         name="rolled-back-read-is-answered",
@@ -339,7 +339,7 @@ MUTANTS: Final = (
             'invariant "respond after commit": a rollback fails the wait and the read runs again'
         ),
         chosen_from="design",
-        likely=("test_a_gated_read_never_returns_what_is_rolled_back_later",),
+        likely=("test_a_committed_read_never_returns_data_that_is_rolled_back",),
     ),
     Mutant(
         name="batch-numbered-after-its-commit",
@@ -370,7 +370,7 @@ MUTANTS: Final = (
         slip="one round for all saves messages",
         breaks="Raft 6.4: a round confirms only reads that arrived before it began",
         chosen_from="design",
-        likely=("test_a_read_waits_for_a_round_begun_after_it_came_and_until_that_is_applied",),
+        likely=("test_a_read_waits_until_a_round_started_after_it_is_applied",),
     ),
     Mutant(
         name="read-does-not-wait-until-applied",
@@ -380,7 +380,7 @@ MUTANTS: Final = (
         slip="the leader is confirmed, so the read may run",
         breaks="Raft 6.4: a read runs once the read index is applied here",
         chosen_from="design",
-        likely=("test_a_read_waits_for_a_round_begun_after_it_came_and_until_that_is_applied",),
+        likely=("test_a_read_waits_until_a_round_started_after_it_is_applied",),
     ),
     Mutant(
         name="acknowledgement-overtakes-the-disk",
@@ -405,6 +405,6 @@ MUTANTS: Final = (
         slip="a new vote comes with a new term",
         breaks="Raft 5.2: a vote is durable before its response is sent",
         chosen_from="design",
-        likely=("test_a_vote_in_a_term_that_was_known_already_survives_a_power_cut",),
+        likely=("test_a_vote_in_an_already_known_term_survives_a_power_cut",),
     ),
 )

@@ -7,7 +7,7 @@ from typing import Final
 from tests.mutants.mutant import Mutant
 
 _STALE: Final = ("test_a_stale_member_gives_no_result_from_its_old_state",)
-_CHURN: Final = ("test_a_step_finishes_while_databases_come_and_go",)
+_CHURN: Final = ("test_a_step_finishes_under_catalog_churn",)
 
 MUTANTS: Final = (
     Mutant(
@@ -81,7 +81,7 @@ MUTANTS: Final = (
         slip="a new database is taken to be idle",
         breaks='invariant "stable snapshots": a change of the catalogue never restarts a snapshot',
         chosen_from="design",
-        likely=("test_a_snapshot_gets_its_base_while_new_databases_are_written_at_once",),
+        likely=("test_a_snapshot_gets_its_base_while_new_databases_are_written_immediately",),
     ),
     Mutant(
         name="log-is-trimmed-during-an-installation",

@@ -396,7 +396,7 @@ MUTANTS: Final = (
         slip="the others commit without it",
         breaks="a leader that cannot append hands over",
         chosen_from="design",
-        likely=("test_a_leader_that_cannot_append_hands_over_and_keeps_serving",),
+        likely=("test_a_leader_that_cannot_append_transfers_leadership_and_keeps_serving",),
     ),
     Mutant(
         name="follower-waits-for-a-stuck-checkpoint",
